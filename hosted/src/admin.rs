@@ -6,6 +6,7 @@ pub(crate) mod bad_blocks;
 pub(crate) mod bad_data;
 pub(crate) mod check;
 pub(crate) mod checksums;
+pub(crate) mod clone;
 pub(crate) mod connection;
 pub(crate) mod incidents;
 pub(crate) mod leader_status;

@@ -14,12 +14,12 @@
 //! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
 //!   displace them.
 
+use crate::admin::clone::clone_on_volume;
 use crate::admin::snapshots::now_s;
 use crate::admin::snapshots::retention::{expired, fallback, is_daily};
 use crate::admin::snapshots::schedule::{
     HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
 };
-use crate::cli::clone::clone_on_volume;
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::system_error;
 use crate::volume::replica::find_unless_volume;

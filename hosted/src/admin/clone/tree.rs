@@ -10,7 +10,7 @@ use super::limits::Projects;
 use super::node::{Node, Result};
 use super::staging::{LINKS, Staging, TREE, create};
 use super::unchanged::Comparison;
-use super::{Options, explain, in_place, open_volume, parent, replaced};
+use super::{Request, explain, in_place, open_volume, parent, replaced};
 use crate::admin::snapshots::kind_of;
 use outrider_api::{Errno, Error, resolve};
 use outrider_core::format::snapshots::InoKind;
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 /// Clones a file or a tree with its attributes to a name in `dir`, which `target` has now.
 pub(super) fn clone(
-    options: &Options,
+    request: &Request,
     source: &Node,
     (dir, name): (&Node, &OsStr),
     target: Option<&Node>,
@@ -30,8 +30,8 @@ pub(super) fn clone(
     // Every new inode is private, or is created with the permissions of its source.
     umask(Mode::empty());
     if let Some(target) = target {
-        check_pair(source, target, options.force)?;
-        if replaced::keeps_inode(target, options.in_place)? {
+        check_pair(source, target, request.force)?;
+        if replaced::keeps_inode(target, request.in_place)? {
             return in_place::replace(&open_volume(target, source)?, source, target, (dir, name));
         }
     }
