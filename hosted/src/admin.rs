@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod age;
+pub(crate) mod archiver;
 pub(crate) mod bad_blocks;
 pub(crate) mod bad_data;
 pub(crate) mod check;
@@ -19,6 +20,7 @@ pub(crate) mod quotas;
 pub(crate) mod reachability;
 pub(crate) mod remount;
 pub(crate) mod retries;
+pub(crate) mod served;
 pub(crate) mod settings;
 pub(crate) mod snapshot_files;
 pub(crate) mod snapshots;

@@ -295,3 +295,19 @@ fn explain(obstacle: &Obstacle) -> (String, String) {
         Reason(other) => (format!("objects (reason {other})"), "see its log".to_owned()),
     }
 }
+
+/// Enables the `wanted` features of a volume whose super block has those `found`.
+pub(crate) fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
+    // The super block has the feature `settings` before the leader does.
+    let add = |bits: u64| {
+        change(target, |current| {
+            let features = current.features | bits | found & INCOMPAT_SETTINGS;
+            Ok(Settings { features, ..*current })
+        })
+    };
+    if wanted & !found & INCOMPAT_SETTINGS == 0 || wanted == INCOMPAT_SETTINGS {
+        return add(wanted);
+    }
+    let before = add(INCOMPAT_SETTINGS)?.before;
+    Ok(Changed { before, ..add(wanted)? })
+}

@@ -1,6 +1,12 @@
 //! The list of a volume's snapshots.
 
+pub(crate) mod auto;
+pub(crate) mod create;
+pub(crate) mod diff;
+pub(crate) mod for_replica;
+pub(crate) mod holds;
 pub(crate) mod replicas;
+pub(crate) mod requests;
 pub(crate) mod retention;
 pub(crate) mod schedule;
 pub(crate) mod space;

@@ -1,20 +1,10 @@
 //! The program `outrider-archive`, which `outrider archive` runs in this process's place.
 
+use crate::admin::archiver::{PROGRAM, program};
 use crate::failure::Failure;
 use clap::Args;
-use outrider_hosted::sys::log;
-use outrider_hosted::sys::mountinfo::mounts;
-use outrider_hosted::sys::timed_call::with_timeout;
-use serde_json::Value;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
-
-const PROGRAM: &str = "outrider-archive";
-/// Timeout for the archiver's status, which needs a mount that answers.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Move file data to a directory or an S3 bucket, and back on demand.
 ///
@@ -31,27 +21,4 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Failure {
     let error = program().args(&options.arguments).exec();
     Failure::new(format!("cannot run {PROGRAM}: {error}; install the package of that name"))
-}
-
-fn program() -> Command {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM));
-    Command::new(beside.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into()))
-}
-
-/// The usage from which `archive wait` waits, while an agent releases files of this volume. It is
-/// known only on a host with the program and with a mount of the whole volume.
-pub(super) fn wait_bytes(device: &Path) -> Option<u64> {
-    let device = device.canonicalize().ok()?;
-    let mut all = mounts().ok()?.into_iter().filter(move |it| {
-        it.is_outrider() && Path::new(&it.source).canonicalize().is_ok_and(|it| it == device)
-    });
-    let status = move || {
-        all.find_map(|mount| {
-            let output = program().args(["status", "--json"]).arg(mount.path).output().ok()?;
-            serde_json::from_slice::<Value>(&output.stdout).ok()
-        })
-    };
-    let warn = |error: &_| log::warn(&format!("the archiver's watermark is unknown: {error}"));
-    let status = with_timeout(STATUS_TIMEOUT, status).inspect_err(warn).ok()??;
-    status["wait_bytes"].as_u64().filter(|_| status["agent"]["stage_only"] == false)
 }

@@ -9,9 +9,7 @@ use crate::volume::features;
 use clap::Args;
 use outrider_core::format::features::{
     Feature, INCOMPAT_CHECKSUMS, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
-    INCOMPAT_SETTINGS,
 };
-use outrider_core::format::settings::Settings;
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -53,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let is_settled = found.features & wanted == wanted && !(is_online && volume.has_settings());
     let Changed { before, after } = match is_online {
         _ if is_settled => Changed { before: found, after: found },
-        true => enable(&target, found.features, wanted & INCOMPAT_ONLINE)?,
+        true => settings::enable(&target, found.features, wanted & INCOMPAT_ONLINE)?,
         false => return Err(Failure::new(offline(feature))),
     };
     let (new, missing) = (wanted & after.features & !before.features, wanted & !after.features);
@@ -82,20 +80,4 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         }
     };
     output::put(text.as_bytes())
-}
-
-/// Enables the `wanted` features of a volume whose super block has those `found`.
-pub(super) fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
-    // The super block has the feature `settings` before the leader does.
-    let add = |bits: u64| {
-        settings::change(target, |current| {
-            let features = current.features | bits | found & INCOMPAT_SETTINGS;
-            Ok(Settings { features, ..*current })
-        })
-    };
-    if wanted & !found & INCOMPAT_SETTINGS == 0 || wanted == INCOMPAT_SETTINGS {
-        return add(wanted);
-    }
-    let before = add(INCOMPAT_SETTINGS)?.before;
-    Ok(Changed { before, ..add(wanted)? })
 }

@@ -14,19 +14,14 @@
 //! * What can be printed before the freeze is printed then, because the output may be a file on the
 //!   volume.
 
-use crate::admin::connection::{self, AdminConnection, Target, VerifiedLeader};
-use crate::admin::leader_status::LeaderStatus;
+use crate::admin::connection::VerifiedLeader;
 use crate::admin::retries::{Retries, Setback};
-use crate::admin::settings::unstopped;
+use crate::admin::served::{ANSWER_MARGIN, Served};
 use crate::failure::Failure;
-use crate::health::names::client_by_id;
 use crate::output;
-use crate::volume::device::DeviceReader;
 use crate::volume::page_cache;
 use crate::volume::random::random;
 use clap::Args;
-use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult, ServerAnswer,
 };
@@ -47,8 +42,6 @@ use std::time::{Duration, Instant};
 
 /// The longest timeout of a freeze, in seconds.
 const TIMEOUT_MAX: u32 = 24 * 3600;
-/// Added to the time for which the leader itself may wait.
-pub(super) const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 /// Poll interval for the command's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -102,13 +95,9 @@ pub(super) fn parse_timeout(text: &str) -> Result<u32, String> {
     seconds.ok_or_else(|| "give a time from 1s to 24h, such as 90 or 5m".to_owned())
 }
 
-/// A volume and its leader.
-pub(super) struct Served {
-    pub(super) device: PathBuf,
-    pub(super) reader: DeviceReader,
-    pub(super) volume: Super,
-    /// The last leader that was found.
-    pub(super) leader: Option<VerifiedLeader>,
+/// A command that freezes or thaws a volume.
+struct Freezer {
+    served: Served,
     /// The time by which the freeze ends by itself, if this command has asked for it.
     until: Option<Instant>,
 }
@@ -123,55 +112,9 @@ fn take_report(answer: &ServerAnswer<'_>) -> Option<FreezeReport> {
     }
 }
 
-impl Served {
-    pub(super) fn open(path: &Path) -> Result<Served, Failure> {
-        let target = Target::find(path)?;
-        target.check_served()?;
-        let reader = DeviceReader::open_with_retries(&target.device)?;
-        let volume = reader.volume()?;
-        Ok(Served { device: target.device, reader, volume, leader: None, until: None })
-    }
-
-    /// Finds the current leader. `remedy` ends the message if no server is running.
-    pub(super) fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
-        let (reader, volume, name) = (&self.reader, &self.volume, self.reader.name());
-        let found = connection::leader(reader, volume).map_err(|it| Setback::Retry(it.what))?;
-        let leader = match found {
-            Some(leader) => connection::verify_leader(reader, volume, &leader),
-            None if unstopped(reader, volume).is_empty() => {
-                let what = format!("no server is running for {name}; {remedy}");
-                return Err(Failure::new(what).into());
-            }
-            None => Err("no server leads".to_owned()),
-        };
-        Ok(*self.leader.insert(leader.map_err(Setback::Retry)?))
-    }
-
-    pub(super) fn connect<'m>(
-        &self,
-        memory: &'m mut ScratchRegion,
-        leader: &VerifiedLeader,
-    ) -> Result<AdminConnection<'m>, Setback> {
-        let connected = AdminConnection::connect(memory, &self.volume, leader);
-        let mut connection = connected.map_err(Setback::Retry)?;
-        // The leader's features are known after the first answer.
-        connection.space().map_err(Setback::Retry)?;
-        if !connection.knows(Kind::Freeze) {
-            let name = self.reader.name();
-            let what = format!("the leader of {name} cannot freeze a volume, and needs an upgrade");
-            return Err(Failure::new(what).into());
-        }
-        Ok(connection)
-    }
-
-    /// The clients that a report names, with their hosts and mount points.
-    fn clients(&self, report: &FreezeReport) -> String {
-        let status = self.leader.and_then(|at| LeaderStatus::query(&self.volume, &at).ok());
-        let mut names: Vec<_> =
-            report.clients().map(|client| client_by_id(status.as_ref(), client)).collect();
-        let more = (report.count as usize).saturating_sub(names.len());
-        names.extend((more > 0).then(|| format!("{more} more")));
-        names.join(", ")
+impl Freezer {
+    fn open(path: &Path) -> Result<Freezer, Failure> {
+        Ok(Freezer { served: Served::open(path)?, until: None })
     }
 
     /// Asks for a freeze. The inner error means that the leader may have frozen the volume.
@@ -180,9 +123,9 @@ impl Served {
         request: FreezeRequest,
         signals: &mut Signals,
     ) -> Result<Result<FreezeReport, String>, Setback> {
-        let leader = self.find_leader("a volume without servers needs no freeze")?;
+        let leader = self.served.find_leader("a volume without servers needs no freeze")?;
         let mut memory = ScratchRegion::default();
-        let mut connection = self.connect(&mut memory, &leader)?;
+        let mut connection = self.served.connect(&mut memory, &leader)?;
         let check = || match await_signal(signals, Duration::ZERO) {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(INTERRUPTED.to_owned()),
@@ -197,7 +140,7 @@ impl Served {
     }
 
     fn freeze(&mut self, token: u64, seconds: u32, signals: &mut Signals) -> Result<(), Failure> {
-        let name = self.reader.name().to_owned();
+        let name = self.served.reader.name().to_owned();
         let failure = |why| Failure::new(format!("cannot freeze {name}: {why}"));
         let request = FreezeRequest { token, timeout_ms: seconds * 1000 };
         let _waiting = Waiting::on("all clients to commit their changes");
@@ -214,45 +157,7 @@ impl Served {
         };
         match report.result == FreezeResult::Done {
             true => Ok(()),
-            false => Err(failure(self.obstacle(&report, seconds))),
-        }
-    }
-
-    /// Why a freeze with this timeout has failed, and the remedy.
-    pub(super) fn obstacle(&self, report: &FreezeReport, seconds: u32) -> String {
-        let clients = || self.clients(report);
-        match report.result {
-            FreezeResult::AlreadyFrozen => {
-                "it is already frozen; wait for that freeze, or end it with outrider thaw"
-                    .to_owned()
-            }
-            FreezeResult::Unsupported => {
-                format!("the version of {} is too old; upgrade or unmount there", clients())
-            }
-            FreezeResult::Silent => format!(
-                "no answer from {}; restore the connection, or power off the host and run \
-                 outrider fenced",
-                clients()
-            ),
-            FreezeResult::Evicted => format!(
-                "evicted and not fenced: {}; reboot the host, or power it off and run outrider \
-                 fenced",
-                clients()
-            ),
-            FreezeResult::Expired if report.count > 0 => {
-                format!(
-                    "{} still wrote after {seconds} s; retry with a longer --timeout",
-                    clients()
-                )
-            }
-            FreezeResult::Expired => "the timeout has expired; retry with a longer one".to_owned(),
-            FreezeResult::Unconfirmed if report.count > 0 => {
-                format!("{} did not confirm the pause; retry with a longer --timeout", clients())
-            }
-            FreezeResult::Unconfirmed => "the leader could not confirm its term; retry".to_owned(),
-            FreezeResult::Done | FreezeResult::NotFrozen | FreezeResult::Interrupted => {
-                "another command has thawed it; retry".to_owned()
-            }
+            false => Err(failure(self.served.obstacle(&report, seconds))),
         }
     }
 
@@ -260,8 +165,8 @@ impl Served {
     /// signal ends the attempts.
     fn thaw(&mut self, token: u64, mut signals: Option<&mut Signals>) -> Result<Verdict, Failure> {
         let _waiting = Waiting::on("the leader to confirm the thaw");
-        let (retries, mut was_frozen) = (Retries::begin(&self.volume), false);
-        let mut known = self.leader;
+        let (retries, mut was_frozen) = (Retries::begin(&self.served.volume), false);
+        let mut known = self.served.leader;
         loop {
             let why = match self.ask_thaw(known.take(), token, &mut was_frozen) {
                 Ok(report) => return Ok(self.judge(token, was_frozen, &report)),
@@ -283,9 +188,9 @@ impl Served {
         token: u64,
         was_frozen: &mut bool,
     ) -> Result<FreezeReport, Setback> {
-        let leader = known.map_or_else(|| self.find_leader(DISCARD), Ok)?;
+        let leader = known.map_or_else(|| self.served.find_leader(DISCARD), Ok)?;
         let mut memory = ScratchRegion::default();
-        let mut connection = self.connect(&mut memory, &leader)?;
+        let mut connection = self.served.connect(&mut memory, &leader)?;
         if token == 0 && !*was_frozen {
             let is_frozen = connection.request(&ClientRequest::Health, |answer| match answer {
                 ServerAnswer::Health(health) => Some(health.frozen_ms > 0),
@@ -308,10 +213,10 @@ impl Served {
             },
             FreezeResult::Done => return Ok(()),
             FreezeResult::Expired => "its timeout has expired".to_owned(),
-            FreezeResult::Evicted => format!("{} was evicted", self.clients(report)),
+            FreezeResult::Evicted => format!("{} was evicted", self.served.clients(report)),
             FreezeResult::Interrupted => "another command has ended it".to_owned(),
             FreezeResult::Unconfirmed if report.count > 0 => {
-                format!("{} did not confirm it", self.clients(report))
+                format!("{} did not confirm it", self.served.clients(report))
             }
             FreezeResult::Unconfirmed => "the leader could not confirm its term".to_owned(),
             FreezeResult::NotFrozen if token != 0 => {
@@ -328,7 +233,7 @@ impl Served {
 
     /// The failure for a thaw that no leader has answered.
     fn unanswered(&self, token: u64, why: &str) -> Failure {
-        let name = self.reader.name();
+        let name = self.served.reader.name();
         let left = self.until.map(|until| until.saturating_duration_since(Instant::now()));
         let how_long = match left {
             Some(left) => format!("for up to {} s", left.as_millis().div_ceil(1000)),
@@ -343,7 +248,7 @@ impl Served {
 
     /// Fails unless the freeze has held.
     fn require(&self, verdict: Verdict) -> Result<(), Failure> {
-        let name = self.reader.name();
+        let name = self.served.reader.name();
         verdict.map_err(|why| {
             Failure::new(format!("the freeze of {name} did not hold: {why}; {DISCARD}"))
         })
@@ -356,25 +261,25 @@ const INTERRUPTED: &str = "interrupted by a signal";
 
 /// Freezes the volume, and returns the exit code.
 pub(crate) fn freeze(options: &FreezeOptions) -> Result<u8, Failure> {
-    let mut served = Served::open(&options.path)?;
+    let mut freezer = Freezer::open(&options.path)?;
     let token = u64::from_le_bytes(random()?).max(1);
     if options.command.is_empty() {
         // The volume can be thawed without the token.
         let printed = output::put(format!("{token:016x}\n").as_bytes());
         printed.unwrap_or_else(|failure| log::warn(&failure.what));
     }
-    let warned = drop_cached_pages(&served.device, &[]);
+    let warned = drop_cached_pages(&freezer.served.device, &[]);
     log::flush();
     let mut signals = Signals::catch_all()
         .map_err(|error| Failure::new(format!("cannot catch signals: {error}")))?;
-    served.freeze(token, options.timeout, &mut signals)?;
-    drop_cached_pages(&served.device, &warned);
+    freezer.freeze(token, options.timeout, &mut signals)?;
+    drop_cached_pages(&freezer.served.device, &warned);
     let Some((program, arguments)) = options.command.split_first() else { return Ok(0) };
     let code = run(Command::new(program).args(arguments), &mut signals);
-    let thawed = served.thaw(token, Some(&mut signals));
+    let thawed = freezer.thaw(token, Some(&mut signals));
     let program = Path::new(program).display();
     let what = match (code, thawed) {
-        (Ok(code), Ok(verdict)) => return served.require(verdict).map(|()| code),
+        (Ok(code), Ok(verdict)) => return freezer.require(verdict).map(|()| code),
         (Ok(0), Err(unanswered)) => return Err(unanswered),
         (Ok(code), Err(unanswered)) => format!("{program} exited with {code}; {}", unanswered.what),
         (Err(error), thawed) => {
@@ -417,12 +322,12 @@ fn await_signal(signals: &mut Signals, timeout: Duration) -> io::Result<Option<R
 
 /// Thaws the volume.
 pub(crate) fn thaw(options: &ThawOptions) -> Result<(), Failure> {
-    let mut served = Served::open(&options.path).map_err(|Failure { what, status }| Failure {
+    let mut freezer = Freezer::open(&options.path).map_err(|Failure { what, status }| Failure {
         what: format!("{what}; nothing was thawed"),
         status,
     })?;
-    let verdict = served.thaw(options.token.unwrap_or(0), None)?;
-    served.require(verdict)
+    let verdict = freezer.thaw(options.token.unwrap_or(0), None)?;
+    freezer.require(verdict)
 }
 
 #[cfg(test)]

@@ -9,24 +9,21 @@
 mod auto;
 mod create;
 mod diff;
-pub(super) mod for_replica;
 mod holds;
 mod list;
 mod mount;
 mod names;
-mod requests;
 
 use crate::admin::incidents;
+use crate::admin::snapshots::holds::{Holds, expire, kept_for, say};
+use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::{find, is_ready};
 use crate::failure::Failure;
-use crate::output;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use holds::{Holds, kept_for};
 use names::{Named, parse_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::log;
-use requests::Snapshots;
 use std::path::PathBuf;
 
 /// Keep the whole volume as it is at one instant.
@@ -294,17 +291,4 @@ fn prune(
         }
     }
     snapshots.await_removal(if wait { &deleted } else { &[] })
-}
-
-/// Deletes a snapshot that the caller has not named, and says so. Returns false if it stays.
-fn expire(snapshots: &mut Snapshots, old: &Snapshot, holds: &Holds) -> Result<bool, Failure> {
-    if snapshots.delete(old, holds.now_s(), false)? {
-        return say("deleted", old.spec.name).map(|()| true);
-    }
-    log::notice(&format!("{} stays: it is on hold or mounted", old.spec.name.as_str()));
-    Ok(false)
-}
-
-fn say(verb: &str, name: SnapshotName) -> Result<(), Failure> {
-    output::put(format!("{verb} {}\n", name.as_str()).as_bytes())
 }

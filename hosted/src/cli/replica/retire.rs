@@ -3,7 +3,7 @@
 use super::serve::parse_name;
 use crate::admin::connection::Target;
 use crate::admin::incidents;
-use crate::cli::snapshot::for_replica;
+use crate::admin::snapshots::for_replica;
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::reader::Volume;

@@ -9,9 +9,8 @@
 use super::command::PIPE_BYTES;
 use crate::admin::connection::Target;
 use crate::admin::incidents;
-use crate::admin::snapshots::now_s;
+use crate::admin::snapshots::{for_replica, now_s};
 use crate::cli::freeze::parse_timeout;
-use crate::cli::snapshot::for_replica;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::direct_device::DirectDevice;

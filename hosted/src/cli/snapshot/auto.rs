@@ -2,19 +2,17 @@
 //!
 //! # Invariants
 //!
-//! * A change of the schedule names the version that it replaces, so no host undoes another's.
 //! * An omitted option never shortens the history, or makes snapshots public.
 //! * A command that fails does not change the schedule, or expire what that keeps.
 //! * No user can stop the schedule by changing a directory.
 
-mod plan;
-mod run;
-
-use super::create::{self, live_directory};
-use super::requests::Snapshots;
+use super::create;
+use crate::admin::snapshots::auto::run::{Request, Run};
+use crate::admin::snapshots::auto::store;
+use crate::admin::snapshots::create::live_directory;
+use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::schedule::{MinFree, Rules, Schedule, parse_days, parse_hours};
 use crate::admin::snapshots::{is_ready, now_s};
-use crate::cli::freeze::ANSWER_MARGIN;
 use crate::failure::{Failure, USAGE};
 use crate::volume::closed;
 use crate::volume::paths::Paths;
@@ -22,10 +20,8 @@ use crate::volume::random::random;
 use clap::Args;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
-use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, Snapshot, VIEWS_MAX};
-use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
+use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, VIEWS_MAX};
 use outrider_hosted::sys::log;
-use run::Run;
 use std::cmp::min_by_key;
 use std::path::PathBuf;
 
@@ -115,7 +111,9 @@ impl Options {
         if !self.off && !self.no_run {
             let token = if self.once { before } else { new.rules() }.token(random()?);
             let is_asked = is_change && (old.is_set() || new.rules() != before);
-            let run = Run::new(self, snapshots, new.rules(), new.views(), token);
+            let request =
+                Request { dry_run: self.dry_run, once: self.once, timeout_s: self.how.timeout };
+            let run = Run::new(request, snapshots, new.rules(), new.views(), token);
             run.and_then(|run| run.finish(before)).map_err(|failure| {
                 match is_asked && !self.dry_run {
                     true => Failure { what: failure.what + NOT_STORED, ..failure },
@@ -259,32 +257,5 @@ impl Options {
             }
         }
         Ok((added, removed))
-    }
-}
-
-/// Stores what `edit` makes of the schedule, and returns that; `None` if the leader is too old.
-fn store(
-    snapshots: &mut Snapshots,
-    edit: impl Fn(&mut Schedule),
-) -> Result<Option<Schedule>, Failure> {
-    let take = |answer: &ServerAnswer<'_>| match answer {
-        ServerAnswer::StoreSchedule(record) => Some(Schedule(**record)),
-        _ => None,
-    };
-    let mut stored = Schedule::read(&snapshots.volume()?)?;
-    loop {
-        let mut wanted = stored;
-        edit(&mut wanted);
-        if wanted != stored {
-            if !snapshots.has_new_leader()? {
-                return Ok(None);
-            }
-            let request = ClientRequest::StoreSchedule(&wanted.0);
-            let answer = snapshots.ask(|it| it.request_with_timeout(ANSWER_MARGIN, &request, take));
-            stored = answer?.map_err(|error| snapshots.rejected(error))?;
-        }
-        if stored.0 == (ScheduleRecord { version: stored.0.version, ..wanted.0 }) {
-            return Ok(Some(stored));
-        }
     }
 }

@@ -4,23 +4,21 @@
 //!
 //! * Nothing is printed unless all was read, and both snapshots still existed after that.
 
-mod changes;
-mod paths;
-
 use super::names::parse_name;
 use crate::admin::connection::Target;
+use crate::admin::snapshots::diff::changes::Changes;
+use crate::admin::snapshots::diff::paths::Paths;
+use crate::admin::snapshots::diff::{Kind, Line, lines, paths_to_copy};
 use crate::admin::snapshots::{find, ready};
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::lookups::Lookups;
-use changes::{Change, Changes};
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::format::key::Key;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::escape::plain;
 use outrider_repair::read::walk::Tree;
-use paths::Paths;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -41,17 +39,6 @@ pub(super) struct Options {
     #[arg(short = '0', long, conflicts_with = "json")]
     null: bool,
 }
-
-/// What has happened to a path, in the order of its lines.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    Removed,
-    Added,
-    RenamedFrom(Vec<u8>),
-    Modified,
-}
-
-type Line = (Vec<u8>, Kind, Ino);
 
 impl Options {
     pub(super) fn run(&self, path: &Path) -> Result<(), Failure> {
@@ -88,41 +75,6 @@ impl Options {
             false => lines.iter().map(text).collect(),
         }))
     }
-}
-
-fn lines(changes: &[Change], mut old: Paths<'_>, mut new: Paths<'_>) -> Result<Vec<Line>, Failure> {
-    let mut lines = Vec::new();
-    for Change { ino, is_modified, removed, added } in changes {
-        for (at, link) in added.iter().enumerate() {
-            let from = removed.get(at).map(|it| old.of(it)).transpose()?;
-            lines.push((new.of(link)?, from.map_or(Kind::Added, Kind::RenamedFrom), *ino));
-        }
-        for link in removed.iter().skip(added.len()) {
-            lines.push((old.of(link)?, Kind::Removed, *ino));
-        }
-        for link in if *is_modified { new.links(*ino)? } else { Vec::new() } {
-            if !added.binary_search(&link).is_ok_and(|at| at >= removed.len()) {
-                lines.push((new.of(&link)?, Kind::Modified, *ino));
-            }
-        }
-    }
-    lines.sort_unstable();
-    Ok(lines)
-}
-
-fn paths_to_copy(changes: &[Change], mut new: Paths<'_>) -> Result<Vec<u8>, Failure> {
-    let is_moved =
-        |it: &&Change| !it.removed.is_empty() && it.added.iter().any(|it| it.is_directory);
-    let mut inodes = new.below(changes.iter().filter(is_moved).map(|it| it.ino).collect())?;
-    inodes.extend(changes.iter().map(|it| it.ino));
-    let mut paths = Vec::new();
-    for ino in inodes {
-        for link in new.links(ino)? {
-            paths.push([b".", &new.of(&link)?[..], b"\0"].concat());
-        }
-    }
-    paths.sort_unstable();
-    Ok(paths.concat())
 }
 
 fn text((path, kind, _): &Line) -> String {

@@ -1,4 +1,4 @@
-//! What protects a snapshot from deletion: a hold, or a mount of it. The leader enforces both.
+//! `outrider snapshot hold` and `release`.
 //!
 //! # Invariants
 //!
@@ -8,68 +8,16 @@
 //!   gets none on a snapshot that a program holds and deletes.
 
 use super::names::Named;
-use super::requests::Snapshots;
-use crate::admin::snapshots::{is_ready, missing, now_s, show_time};
+use crate::admin::snapshots::holds::{Holds, kept_for, narrow, show_hold};
+use crate::admin::snapshots::requests::Snapshots;
+use crate::admin::snapshots::{missing, now_s};
 use crate::failure::Failure;
 use outrider_api::time_units;
-use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot};
+use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
 use outrider_hosted::sys::log;
 use std::path::Path;
-
-/// The holds as of one moment.
-pub(super) struct Holds {
-    /// The snapshots that are mounted, each with the host and the directory.
-    mounts: Vec<(Era, String)>,
-    now_s: u32,
-}
-
-impl Holds {
-    pub(super) fn query(snapshots: &mut Snapshots) -> Result<Holds, Failure> {
-        let mounts = super::mount::list(snapshots)?;
-        Ok(Holds { mounts, now_s: narrow(snapshots.median_time_s()?.min(now_s())) })
-    }
-
-    /// The time by which holds end.
-    pub(super) fn now_s(&self) -> u32 {
-        self.now_s
-    }
-
-    /// The end of the snapshot's hold, if it has one.
-    pub(super) fn until_s(&self, snapshot: &Snapshot) -> Option<u32> {
-        (is_ready(snapshot) && snapshot.has_hold(self.now_s)).then_some(snapshot.spec.hold_until_s)
-    }
-
-    /// Where the snapshot is mounted.
-    pub(super) fn mounts(&self, snapshot: &Snapshot) -> Vec<&str> {
-        let own = self.mounts.iter().filter(|(era, _)| *era == snapshot.era && is_ready(snapshot));
-        own.map(|(_, at)| at.as_str()).collect()
-    }
-
-    /// What protects the snapshot, if anything does.
-    pub(super) fn describe(&self, snapshot: &Snapshot) -> Option<String> {
-        let mounts = self.mounts(snapshot).into_iter().map(|at| format!("mounted at {at}"));
-        let all = self.until_s(snapshot).map(show_hold).into_iter().chain(mounts);
-        all.reduce(|all, next| format!("{all}, {next}"))
-    }
-}
-
-/// The replica that needs this snapshot. That protects it only from these commands.
-pub(super) fn kept_for(snapshot: &Snapshot) -> Option<&str> {
-    snapshot.spec.replica().filter(|_| is_ready(snapshot))
-}
-
-fn show_hold(until_s: u32) -> String {
-    match until_s {
-        HOLD_FOREVER_S => "on hold".to_owned(),
-        _ => format!("on hold until {}", show_time(until_s.into())),
-    }
-}
-
-fn narrow(time_s: i64) -> u32 {
-    time_s.max(0).try_into().unwrap_or(HOLD_FOREVER_S)
-}
 
 /// The length of a hold.
 #[derive(Debug, Clone)]

@@ -1,12 +1,12 @@
 //! `outrider snapshot list`.
 
-use super::holds::Holds;
-use super::requests::Snapshots;
+use crate::admin::served::Served;
+use crate::admin::snapshots::holds::Holds;
+use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::schedule::Schedule;
 use crate::admin::snapshots::show_time;
 use crate::admin::snapshots::space::Costs;
 use crate::cli::each_volume;
-use crate::cli::freeze::Served;
 use crate::failure::Failure;
 use crate::{output, size};
 use outrider_core::format::BLOCK_BYTES;

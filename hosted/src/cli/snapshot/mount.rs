@@ -1,18 +1,12 @@
 //! `outrider snapshot mount`: mounting one snapshot, and listing such mounts.
 
-use super::requests::Snapshots;
-use crate::admin::connection::AdminConnection;
-use crate::admin::leader_status::client_infos;
+use crate::admin::snapshots::requests::Snapshots;
 use crate::cli::mount::check_fuse;
 use crate::daemon::mount::background;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_api::escape::plain;
 use outrider_core::client::fs::ROOT;
-use outrider_core::format::ClientId;
-use outrider_core::format::snapshots::{Era, SnapshotName};
-use outrider_core::format::wire::Kind;
-use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
+use outrider_core::format::snapshots::SnapshotName;
 use outrider_hosted::fuse::mount_point;
 use outrider_hosted::sys::mountinfo::{SNAPSHOT_ROOT, containing_mount, mounts};
 use std::ffi::OsString;
@@ -67,31 +61,4 @@ fn subdir_option(at: &Path) -> Result<String, Failure> {
             at.display()
         ))),
     }
-}
-
-/// The mounted snapshots of all hosts, each with the host and the directory.
-pub(super) fn list(snapshots: &mut Snapshots) -> Result<Vec<(Era, String)>, Failure> {
-    // The first answer tells what the leader supports.
-    let all = snapshots.ask(|it| it.space().and_then(|_| fetch(it)).map(Ok))?;
-    all.map_err(|error| snapshots.rejected(error))
-}
-
-fn fetch(connection: &mut AdminConnection<'_>) -> Result<Vec<(Era, String)>, String> {
-    let (infos, mut all, mut from) = (client_infos(connection)?, Vec::new(), ClientId(1));
-    while connection.knows(Kind::NextSnapshotMount) {
-        let next = connection.request(&ClientRequest::NextSnapshotMount(from), |it| match it {
-            ServerAnswer::NextSnapshotMount(mount) => Some(*mount),
-            _ => None,
-        })?;
-        if !(from.0..u64::MAX).contains(&next.client.get()) {
-            break;
-        }
-        let place = match infos.iter().find(|it| it.client == next.client) {
-            Some(it) => plain(String::from_utf8_lossy(&[it.host(), it.at()].join(&b':'))),
-            None => format!("client {}", next.client),
-        };
-        all.push((Era(next.era.get()), place));
-        from = ClientId(next.client.get()).next();
-    }
-    Ok(all)
 }

@@ -1,6 +1,6 @@
 //! The ways to name a snapshot on the command line.
 
-use super::requests::Snapshots;
+use crate::admin::snapshots::requests::Snapshots;
 use crate::failure::{Failure, USAGE};
 use clap::Args;
 use outrider_core::format::snapshots::{DIRECTORY_NAME, NAME_BYTES_MAX, SnapshotName};

@@ -8,17 +8,18 @@
 
 use super::super::holds::Holds;
 use super::super::requests::Snapshots;
-use super::super::{expire, say};
 use super::plan::{Plan, Reason, Step};
-use super::{Options, store};
+use super::store;
+use crate::admin::archiver;
 use crate::admin::leader_status::troubles;
 use crate::admin::long_extents::{self, Shortage};
 use crate::admin::pin::RootPin;
+use crate::admin::snapshots::create::create;
+use crate::admin::snapshots::holds::{expire, say};
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
 use crate::admin::snapshots::space::{Costs, FULL_BLOCKS, reserve};
 use crate::admin::snapshots::{is_ready, now_s};
-use crate::cli::archive;
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::reader::Volume;
@@ -39,8 +40,19 @@ const REPORTS_MAX: usize = 64;
 /// With 1 GiB free, calls that fail ask for too much to justify a deletion.
 const FAILING_BLOCKS_MAX: u64 = 1 << 18;
 
-pub(super) struct Run<'a> {
-    options: &'a Options,
+/// The options of the command that apply to a run.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Request {
+    /// The run only prints what it would do.
+    pub(crate) dry_run: bool,
+    /// The rules are not the stored ones, so a failure says nothing about the schedule.
+    pub(crate) once: bool,
+    /// The longest pause of the writers in each attempt to create a snapshot.
+    pub(crate) timeout_s: u32,
+}
+
+pub(crate) struct Run<'a> {
+    request: Request,
     snapshots: &'a mut Snapshots,
     rules: Rules,
     views: Vec<Ino>,
@@ -56,20 +68,20 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(
-        options: &'a Options,
+    pub(crate) fn new(
+        request: Request,
         snapshots: &'a mut Snapshots,
         rules: Rules,
         views: Vec<Ino>,
         token: u64,
     ) -> Result<Run<'a>, Failure> {
         let (holds, (all, refused)) = (Holds::query(snapshots)?, Default::default());
-        let wait_bytes = archive::wait_bytes(&snapshots.served.device);
-        Ok(Run { options, snapshots, rules, views, token, wait_bytes, all, holds, refused })
+        let wait_bytes = archiver::wait_bytes(&snapshots.served.device);
+        Ok(Run { request, snapshots, rules, views, token, wait_bytes, all, holds, refused })
     }
 
     /// Carries out the run. If it fails, the `stored` rules stay in effect.
-    pub(super) fn finish(mut self, stored: Rules) -> Result<(), Failure> {
+    pub(crate) fn finish(mut self, stored: Rules) -> Result<(), Failure> {
         let mut plan = self.measure()?;
         if plan.is_hopeless() {
             self.keep_as_much_as(stored, &mut plan);
@@ -82,7 +94,7 @@ impl<'a> Run<'a> {
             ));
         }
         let created = self.make_room_and_create(&mut plan);
-        if !self.options.dry_run {
+        if !self.request.dry_run {
             plan = self.measure()?;
         }
         let outcome = match created.is_ok() || !plan.is_due() {
@@ -90,7 +102,7 @@ impl<'a> Run<'a> {
             false if plan.is_short() => Outcome::NoSpace,
             false => Outcome::Failure,
         };
-        if !self.options.once || outcome == Outcome::Success {
+        if !self.request.once || outcome == Outcome::Success {
             self.note(|it| it.note_outcome(outcome, now_s()));
         }
         if created.is_err() {
@@ -106,7 +118,7 @@ impl<'a> Run<'a> {
     }
 
     fn make_room_and_create(&mut self, plan: &mut Plan) -> Result<(), Failure> {
-        let (is_dry_run, mut measured_before) = (self.options.dry_run, None);
+        let (is_dry_run, mut measured_before) = (self.request.dry_run, None);
         loop {
             match plan.next() {
                 Step::Done => return Ok(()),
@@ -115,12 +127,13 @@ impl<'a> Run<'a> {
                     return say("would create", name_of(plan.hour));
                 }
                 Step::Create => {
-                    let (name, how) = (name_of(plan.hour), &self.options.how);
-                    let is_new = how.create(
+                    let name = name_of(plan.hour);
+                    let is_new = create(
                         self.snapshots,
                         (name, self.token),
                         &self.views,
                         self.rules.is_private,
+                        self.request.timeout_s,
                     )?;
                     return if is_new { say("created", name) } else { Ok(()) };
                 }
@@ -194,7 +207,7 @@ impl<'a> Run<'a> {
 
     /// Stores a result. A volume that cannot do that still needs the rest of the run.
     fn note(&mut self, edit: impl Fn(&mut Schedule)) {
-        if !self.options.dry_run
+        if !self.request.dry_run
             && let Err(Failure { what, .. }) = store(self.snapshots, edit)
         {
             log::warn(&format!("outrider status will not show the result of this run: {what}"));
@@ -203,7 +216,7 @@ impl<'a> Run<'a> {
 
     fn delete(&mut self, eras: &[Era]) -> Result<(), Failure> {
         for old in self.all.iter().filter(|it| eras.contains(&it.era)) {
-            if self.options.dry_run {
+            if self.request.dry_run {
                 say("would delete", old.spec.name)?;
             } else if !expire(self.snapshots, old, &self.holds)? {
                 self.refused.push(old.era);

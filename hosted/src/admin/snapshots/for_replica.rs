@@ -1,6 +1,5 @@
 //! The snapshots that a volume keeps for a replica: their creation, hold and deletion.
 
-use super::create;
 use super::requests::Snapshots;
 use crate::admin::snapshots::is_ready;
 use crate::failure::Failure;
@@ -11,20 +10,19 @@ use outrider_hosted::sys::log;
 use std::path::Path;
 
 /// Creates a private snapshot. Writers pause for at most `timeout_s` in each attempt.
-pub(in crate::cli) fn create(
+pub(crate) fn create(
     path: &Path,
     (name, token): (SnapshotName, u64),
     timeout_s: u32,
 ) -> Result<(), Failure> {
-    let how = create::Options::with_timeout(timeout_s);
-    match how.create(&mut Snapshots::open(path)?, (name, token), &[], true)? {
+    match super::create::create(&mut Snapshots::open(path)?, (name, token), &[], true, timeout_s)? {
         true => Ok(()),
         false => Err(Failure::new(format!("the snapshot {name:?} exists already"))),
     }
 }
 
 /// Gives a snapshot a hold without an end, unless older nodes prevent that.
-pub(in crate::cli) fn hold(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
+pub(crate) fn hold(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
     if snapshot.spec.hold_until_s == HOLD_FOREVER_S {
         return Ok(());
     }
@@ -41,7 +39,7 @@ pub(in crate::cli) fn hold(path: &Path, snapshot: &Snapshot) -> Result<(), Failu
 }
 
 /// Releases and deletes a snapshot. One that is mounted stays.
-pub(in crate::cli) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
+pub(crate) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
     let mut snapshots = Snapshots::open(path)?;
     if snapshot.spec.hold_until_s != 0 {
         change(&mut snapshots, snapshot, SnapshotAction::Release, 0)?;
@@ -53,7 +51,7 @@ pub(in crate::cli) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Fai
 }
 
 /// Deletes all snapshots of a replica, and returns their number.
-pub(in crate::cli) fn delete_all(path: &Path, replica: &str) -> Result<usize, Failure> {
+pub(crate) fn delete_all(path: &Path, replica: &str) -> Result<usize, Failure> {
     let mut own = Snapshots::open(path)?.list()?;
     own.retain(|snapshot| is_ready(snapshot) && snapshot.spec.is_of_replica(replica));
     own.iter().try_for_each(|snapshot| delete(path, snapshot))?;

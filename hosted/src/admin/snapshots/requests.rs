@@ -3,9 +3,9 @@
 use crate::admin::connection::{AdminConnection, Target};
 use crate::admin::leader_status::client_infos;
 use crate::admin::retries::{Retries, Setback};
+use crate::admin::served::{ANSWER_MARGIN, Served};
+use crate::admin::settings::enable;
 use crate::admin::snapshots;
-use crate::cli::enable::enable;
-use crate::cli::freeze::{ANSWER_MARGIN, Served};
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
@@ -24,14 +24,14 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A served volume with the feature `snapshots`.
-pub(super) struct Snapshots {
-    pub(super) served: Served,
+pub(crate) struct Snapshots {
+    pub(crate) served: Served,
     /// The mount point, if the volume was given by a path in a mount.
-    pub(super) mounted: Option<PathBuf>,
+    pub(crate) mounted: Option<PathBuf>,
 }
 
 impl Snapshots {
-    pub(super) fn open(path: &Path) -> Result<Snapshots, Failure> {
+    pub(crate) fn open(path: &Path) -> Result<Snapshots, Failure> {
         let served = Served::open(path)?;
         if !served.volume.has_snapshots() {
             let name = served.reader.name();
@@ -43,7 +43,7 @@ impl Snapshots {
     }
 
     /// Repeats a request until a leader gives another answer than `Busy`.
-    pub(super) fn ask<T>(
+    pub(crate) fn ask<T>(
         &mut self,
         request: impl Fn(&mut AdminConnection<'_>) -> Result<Result<T, ErrorCode>, String>,
     ) -> Result<Result<T, ErrorCode>, Failure> {
@@ -76,7 +76,7 @@ impl Snapshots {
     }
 
     /// The failure for an error that has no meaning of its own.
-    pub(super) fn rejected(&self, error: ErrorCode) -> Failure {
+    pub(crate) fn rejected(&self, error: ErrorCode) -> Failure {
         let name = self.served.reader.name();
         Failure::new(format!(
             "the leader of {name} has rejected the request ({error}); see outrider status"
@@ -84,18 +84,18 @@ impl Snapshots {
     }
 
     /// All snapshots, oldest first.
-    pub(super) fn list(&mut self) -> Result<Vec<Snapshot>, Failure> {
+    pub(crate) fn list(&mut self) -> Result<Vec<Snapshot>, Failure> {
         self.ask(snapshots::list)?.map_err(|error| self.rejected(error))
     }
 
     /// The snapshot of this name that is ready.
-    pub(super) fn find(&mut self, name: SnapshotName) -> Result<Snapshot, Failure> {
+    pub(crate) fn find(&mut self, name: SnapshotName) -> Result<Snapshot, Failure> {
         let ready = self.list()?.into_iter().filter(snapshots::is_ready);
         snapshots::find(&Vec::from_iter(ready), name)
     }
 
     /// Enables the feature `snapshot-holds`, or names the nodes that are too old for it.
-    pub(super) fn enable_holds(&mut self) -> Result<(), Failure> {
+    pub(crate) fn enable_holds(&mut self) -> Result<(), Failure> {
         if self.served.volume.has_snapshot_holds() {
             return Ok(());
         }
@@ -109,24 +109,24 @@ impl Snapshots {
     }
 
     /// Whether the leader is newer than version 0.4.
-    pub(super) fn has_new_leader(&mut self) -> Result<bool, Failure> {
+    pub(crate) fn has_new_leader(&mut self) -> Result<bool, Failure> {
         // The first answer tells what the leader supports.
         let knows = self.ask(|it| it.space().map(|_| Ok(it.knows(Kind::StoreSchedule))))?;
         knows.map_err(|error| self.rejected(error))
     }
 
     /// A reader of the volume's trees.
-    pub(super) fn volume(&self) -> Result<Volume, Failure> {
+    pub(crate) fn volume(&self) -> Result<Volume, Failure> {
         let device = DeviceReader::open(&self.served.device)?;
         Ok(Volume { super_block: device.volume()?, device })
     }
 
-    pub(super) fn space(&mut self) -> Result<Statfs, Failure> {
+    pub(crate) fn space(&mut self) -> Result<Statfs, Failure> {
         self.ask(|connection| connection.space().map(Ok))?.map_err(|error| self.rejected(error))
     }
 
     /// The lower median of the times of all hosts with a mount, or else this host's time.
-    pub(super) fn median_time_s(&mut self) -> Result<i64, Failure> {
+    pub(crate) fn median_time_s(&mut self) -> Result<i64, Failure> {
         // The first answer tells what the leader supports.
         let infos = self.ask(|it| it.space().and_then(|_| client_infos(it)).map(Ok))?;
         let infos = infos.map_err(|error| self.rejected(error))?;
@@ -137,7 +137,7 @@ impl Snapshots {
         Ok(median.map_or_else(snapshots::now_s, |ms| (ms / 1000).cast_signed()))
     }
 
-    pub(super) fn change(
+    pub(crate) fn change(
         &mut self,
         change: SnapshotChange,
     ) -> Result<Result<(), ErrorCode>, Failure> {
@@ -156,7 +156,7 @@ impl Snapshots {
     }
 
     /// Deletes a snapshot, unless it is gone. Returns false if a hold or a mount prevents that.
-    pub(super) fn delete(
+    pub(crate) fn delete(
         &mut self,
         old: &Snapshot,
         now_s: u32,
@@ -171,7 +171,7 @@ impl Snapshots {
     }
 
     /// Waits until the space of these deleted snapshots is free.
-    pub(super) fn await_removal(&mut self, old: &[Snapshot]) -> Result<(), Failure> {
+    pub(crate) fn await_removal(&mut self, old: &[Snapshot]) -> Result<(), Failure> {
         let _waiting = Waiting::on("the deletion; see outrider status");
         let is_old = |left: &Snapshot| old.iter().any(|it| it.era == left.era);
         while !old.is_empty() && self.list()?.iter().any(is_old) {

@@ -14,14 +14,14 @@ use std::ops::Range;
 
 /// A name of an inode.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Link {
-    pub(super) dir: Ino,
-    pub(super) name: Vec<u8>,
-    pub(super) is_directory: bool,
+pub(crate) struct Link {
+    pub(crate) dir: Ino,
+    pub(crate) name: Vec<u8>,
+    pub(crate) is_directory: bool,
 }
 
 impl Link {
-    pub(super) fn new(dir: Ino, entry: &Dirent<'_>) -> Link {
+    pub(crate) fn new(dir: Ino, entry: &Dirent<'_>) -> Link {
         let is_directory = entry.kind == FileKind::Directory;
         Link { dir, name: entry.name.bytes().to_vec(), is_directory }
     }
@@ -29,13 +29,13 @@ impl Link {
 
 /// The change of an inode.
 #[derive(Debug)]
-pub(super) struct Change {
-    pub(super) ino: Ino,
+pub(crate) struct Change {
+    pub(crate) ino: Ino,
     /// More than its names has changed.
-    pub(super) is_modified: bool,
-    pub(super) removed: Vec<Link>,
+    pub(crate) is_modified: bool,
+    pub(crate) removed: Vec<Link>,
     /// In order.
-    pub(super) added: Vec<Link>,
+    pub(crate) added: Vec<Link>,
 }
 
 /// The differing items of one inode. Pairs have the old side first.
@@ -51,14 +51,14 @@ struct Items {
 
 /// Collects the changes.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     done: Vec<Change>,
     last: Items,
 }
 
 impl Changes {
     /// Takes the next item of an inode that differs.
-    pub(super) fn add(&mut self, key: &Key, values: [Option<&[u8]>; 2]) -> Result<(), Corruption> {
+    pub(crate) fn add(&mut self, key: &Key, values: [Option<&[u8]>; 2]) -> Result<(), Corruption> {
         if self.last.ino.0 != key.first {
             let next = Items { ino: Ino(key.first), ..Items::default() };
             self.done.extend(std::mem::replace(&mut self.last, next).change());
@@ -88,7 +88,7 @@ impl Changes {
     }
 
     /// All changes, by inode.
-    pub(super) fn finish(mut self) -> Vec<Change> {
+    pub(crate) fn finish(mut self) -> Vec<Change> {
         self.done.extend(self.last.change());
         self.done
     }

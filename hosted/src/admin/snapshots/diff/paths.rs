@@ -11,7 +11,7 @@ use outrider_core::format::key::{ItemKey, Key};
 use outrider_repair::read::manifest::Manifest;
 use std::collections::{BTreeSet, HashMap};
 
-pub(super) struct Paths<'a> {
+pub(crate) struct Paths<'a> {
     lookups: &'a Lookups,
     manifest: &'a Manifest,
     /// The names of the directories that were looked up.
@@ -19,13 +19,13 @@ pub(super) struct Paths<'a> {
 }
 
 impl<'a> Paths<'a> {
-    pub(super) fn new(lookups: &'a Lookups, manifest: &'a Manifest) -> Paths<'a> {
+    pub(crate) fn new(lookups: &'a Lookups, manifest: &'a Manifest) -> Paths<'a> {
         let root = Link { dir: Ino(0), name: Vec::new(), is_directory: true };
         Paths { lookups, manifest, known: HashMap::from([(ROOT, root)]) }
     }
 
     /// All names of an inode. That of the root is empty.
-    pub(super) fn links(&self, ino: Ino) -> Result<Vec<Link>, Failure> {
+    pub(crate) fn links(&self, ino: Ino) -> Result<Vec<Link>, Failure> {
         if let Some(link) = self.known.get(&ino) {
             return Ok(vec![link.clone()]);
         }
@@ -40,7 +40,7 @@ impl<'a> Paths<'a> {
         Ok(links)
     }
 
-    pub(super) fn of(&mut self, link: &Link) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn of(&mut self, link: &Link) -> Result<Vec<u8>, Failure> {
         let (mut names, mut dir) = (vec![link.name.clone()], link.dir);
         while dir != Ino(0) {
             // A longer path has a cycle.
@@ -56,7 +56,7 @@ impl<'a> Paths<'a> {
     }
 
     /// The inodes below these directories.
-    pub(super) fn below(&self, mut dirs: Vec<Ino>) -> Result<BTreeSet<Ino>, Failure> {
+    pub(crate) fn below(&self, mut dirs: Vec<Ino>) -> Result<BTreeSet<Ino>, Failure> {
         let mut found = BTreeSet::from_iter(dirs.clone());
         while let Some(dir) = dirs.pop() {
             let keys = Key::readdir(dir, 0)..=Key::readdir(dir, u64::MAX);

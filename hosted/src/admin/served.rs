@@ -1,0 +1,117 @@
+//! A volume and its leader, for the commands that pause its writers: freeze and snapshot.
+
+use crate::admin::connection::{self, AdminConnection, Target, VerifiedLeader};
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::retries::Setback;
+use crate::admin::settings::unstopped;
+use crate::failure::Failure;
+use crate::health::names::client_by_id;
+use crate::volume::device::DeviceReader;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::Kind;
+use outrider_core::format::wire::message::{FreezeReport, FreezeResult};
+use outrider_hosted::platform::memory::ScratchRegion;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Added to the time for which the leader itself may wait.
+pub(crate) const ANSWER_MARGIN: Duration = Duration::from_secs(15);
+
+/// A volume and its leader.
+pub(crate) struct Served {
+    pub(crate) device: PathBuf,
+    pub(crate) reader: DeviceReader,
+    pub(crate) volume: Super,
+    /// The last leader that was found.
+    pub(crate) leader: Option<VerifiedLeader>,
+}
+
+impl Served {
+    pub(crate) fn open(path: &Path) -> Result<Served, Failure> {
+        let target = Target::find(path)?;
+        target.check_served()?;
+        let reader = DeviceReader::open_with_retries(&target.device)?;
+        let volume = reader.volume()?;
+        Ok(Served { device: target.device, reader, volume, leader: None })
+    }
+
+    /// Finds the current leader. `remedy` ends the message if no server is running.
+    pub(crate) fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
+        let (reader, volume, name) = (&self.reader, &self.volume, self.reader.name());
+        let found = connection::leader(reader, volume).map_err(|it| Setback::Retry(it.what))?;
+        let leader = match found {
+            Some(leader) => connection::verify_leader(reader, volume, &leader),
+            None if unstopped(reader, volume).is_empty() => {
+                let what = format!("no server is running for {name}; {remedy}");
+                return Err(Failure::new(what).into());
+            }
+            None => Err("no server leads".to_owned()),
+        };
+        Ok(*self.leader.insert(leader.map_err(Setback::Retry)?))
+    }
+
+    pub(crate) fn connect<'m>(
+        &self,
+        memory: &'m mut ScratchRegion,
+        leader: &VerifiedLeader,
+    ) -> Result<AdminConnection<'m>, Setback> {
+        let connected = AdminConnection::connect(memory, &self.volume, leader);
+        let mut connection = connected.map_err(Setback::Retry)?;
+        // The leader's features are known after the first answer.
+        connection.space().map_err(Setback::Retry)?;
+        if !connection.knows(Kind::Freeze) {
+            let name = self.reader.name();
+            let what = format!("the leader of {name} cannot freeze a volume, and needs an upgrade");
+            return Err(Failure::new(what).into());
+        }
+        Ok(connection)
+    }
+
+    /// The clients that a report names, with their hosts and mount points.
+    pub(crate) fn clients(&self, report: &FreezeReport) -> String {
+        let status = self.leader.and_then(|at| LeaderStatus::query(&self.volume, &at).ok());
+        let mut names: Vec<_> =
+            report.clients().map(|client| client_by_id(status.as_ref(), client)).collect();
+        let more = (report.count as usize).saturating_sub(names.len());
+        names.extend((more > 0).then(|| format!("{more} more")));
+        names.join(", ")
+    }
+
+    /// Why a freeze with this timeout has failed, and the remedy.
+    pub(crate) fn obstacle(&self, report: &FreezeReport, seconds: u32) -> String {
+        let clients = || self.clients(report);
+        match report.result {
+            FreezeResult::AlreadyFrozen => {
+                "it is already frozen; wait for that freeze, or end it with outrider thaw"
+                    .to_owned()
+            }
+            FreezeResult::Unsupported => {
+                format!("the version of {} is too old; upgrade or unmount there", clients())
+            }
+            FreezeResult::Silent => format!(
+                "no answer from {}; restore the connection, or power off the host and run \
+                 outrider fenced",
+                clients()
+            ),
+            FreezeResult::Evicted => format!(
+                "evicted and not fenced: {}; reboot the host, or power it off and run outrider \
+                 fenced",
+                clients()
+            ),
+            FreezeResult::Expired if report.count > 0 => {
+                format!(
+                    "{} still wrote after {seconds} s; retry with a longer --timeout",
+                    clients()
+                )
+            }
+            FreezeResult::Expired => "the timeout has expired; retry with a longer one".to_owned(),
+            FreezeResult::Unconfirmed if report.count > 0 => {
+                format!("{} did not confirm the pause; retry with a longer --timeout", clients())
+            }
+            FreezeResult::Unconfirmed => "the leader could not confirm its term; retry".to_owned(),
+            FreezeResult::Done | FreezeResult::NotFrozen | FreezeResult::Interrupted => {
+                "another command has thawed it; retry".to_owned()
+            }
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The creation of a snapshot.
+//!
+//! # Invariants
+//!
+//! * All attempts have one token, so a request whose answer was lost creates no second snapshot.
+
+use crate::admin::connection::Target;
+use crate::admin::served::ANSWER_MARGIN;
+use crate::admin::snapshots::requests::Snapshots;
+use crate::admin::snapshots::{kind_of, now_s};
+use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
+use outrider_api::resolve;
+use outrider_core::format::Ino;
+use outrider_core::format::snapshots::{
+    InoKind, SNAPSHOTS_MAX, SnapshotName, SnapshotSpec, VIEWS_MAX,
+};
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::message::{
+    ClientRequest, CreateSnapshotRecord, FreezeResult, ServerAnswer,
+};
+use outrider_hosted::sys::timed_call::with_timeout;
+use outrider_hosted::sys::waiting::Waiting;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// The most attempts.
+const TRIES: u32 = 3;
+/// The time in which writers catch up between two attempts.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Timeout for the lookup of a directory of `--at`, so that a hung mount stops no schedule.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Creates a snapshot. Returns false if its name is taken. Writers pause for at most `timeout_s`
+/// in each attempt.
+pub(crate) fn create(
+    snapshots: &mut Snapshots,
+    (name, token): (SnapshotName, u64),
+    views: &[Ino],
+    is_private: bool,
+    timeout_s: u32,
+) -> Result<bool, Failure> {
+    let _waiting = Waiting::on("all clients to commit their changes");
+    let mut spec = SnapshotSpec::new(name, token, now_s());
+    // The files of a closed volume may have the data of other users.
+    spec.is_private = is_private || snapshots.served.volume.is_closed();
+    let spec = views.iter().copied().try_fold(spec, SnapshotSpec::with_view).ok_or_else(|| {
+        Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
+    })?;
+    let record = CreateSnapshotRecord::new(&spec, timeout_s * 1000);
+    let request = ClientRequest::CreateSnapshot(&record);
+    let timeout = Duration::from_secs(timeout_s.into()) + ANSWER_MARGIN;
+    let take = |answer: &ServerAnswer<'_>| match answer {
+        ServerAnswer::CreateSnapshot(report) => Some(*report),
+        _ => None,
+    };
+    let mut retries = 1..TRIES;
+    let why = loop {
+        match snapshots.ask(|it| it.request_with_timeout(timeout, &request, take))? {
+            Ok(report) if report.result == FreezeResult::Done => return Ok(true),
+            Ok(_) if retries.next().is_some() => std::thread::sleep(PAUSE),
+            Ok(report) => break snapshots.served.obstacle(&report, timeout_s),
+            Err(ErrorCode::Exists) => return Ok(false),
+            Err(ErrorCode::TooMany) => {
+                break format!("a volume can have {SNAPSHOTS_MAX}; delete some");
+            }
+            Err(ErrorCode::NoSpace) if spec.replica().is_some() => {
+                break "the volume is too full; enlarge the device and run outrider resize, or \
+                           delete snapshots other than the replica's"
+                    .to_owned();
+            }
+            Err(ErrorCode::NoSpace) => {
+                break "the volume is too full; delete snapshots or files".to_owned();
+            }
+            Err(error) => return Err(snapshots.rejected(error)),
+        }
+    };
+    let volume = snapshots.served.reader.name();
+    Err(Failure::new(format!("cannot create a snapshot of {volume}: {why}")))
+}
+
+pub(crate) fn is_live(file: &Metadata) -> bool {
+    kind_of(file) == InoKind::Live
+}
+
+/// The inode of a directory of this volume.
+pub(crate) fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, Failure> {
+    let path = dir.to_owned();
+    let look_up = move || {
+        let file = resolve::open(&path)?;
+        Ok((file.metadata()?, resolve::canonical(&file)?))
+    };
+    let found = with_timeout(VIEW_TIMEOUT, look_up).flatten();
+    let (found, path) = found.map_err(|error| system_error(dir, "access", &error))?;
+    let target = Target::find(&path).ok().filter(|_| found.is_dir() && is_live(&found));
+    let volume = target.map(|it| DeviceReader::open(&it.device)?.volume()).transpose()?;
+    if volume.is_some_and(|it| it.fsid() == snapshots.served.volume.fsid()) {
+        return Ok(Ino(found.ino()));
+    }
+    let (dir, name) = (dir.display(), snapshots.served.reader.name());
+    Err(Failure::new(format!(
+        "{dir} cannot show snapshots; give a directory in a mount of {name}, outside its snapshots"
+    )))
+}
