@@ -20,6 +20,7 @@ pub(crate) mod quotas;
 pub(crate) mod reachability;
 pub(crate) mod remount;
 pub(crate) mod retries;
+pub(crate) mod scrub;
 pub(crate) mod served;
 pub(crate) mod settings;
 pub(crate) mod snapshot_files;

@@ -53,6 +53,7 @@ mod waiters;
 mod walk_inodes;
 mod watchdog;
 
+use crate::admin::check::OPERATIONAL_ERROR;
 use crate::admin::connection::{device_of_directory, diagnose_mount};
 use crate::failure::Failure;
 use crate::volume::features;
@@ -255,7 +256,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
         *device = crate::volume::tag::resolve(device).map_err(|failure| match is_fsck {
-            true => Failure { status: check::OPERATIONAL_ERROR, ..failure },
+            true => Failure { status: OPERATIONAL_ERROR, ..failure },
             false => failure,
         })?;
         if only_reads && let Some(mounted) = device_of_directory(device) {
@@ -275,9 +276,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Checksums(options) => checksums::run(&options),
         Command::Repair(options) => match options.dry_run {
             true => repair::run(&options),
-            false => while_registered(&options.device, check::OPERATIONAL_ERROR, || {
-                repair::run(&options)
-            }),
+            false => while_registered(&options.device, OPERATIONAL_ERROR, || repair::run(&options)),
         },
         Command::Salvage(options) => salvage::run(&options),
         Command::Quota(options) => quota::run(&options).map(|()| 0),

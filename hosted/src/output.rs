@@ -9,9 +9,10 @@
 use crate::failure::Failure;
 use outrider_hosted::sys::escape::{plain, plain_lines};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
+use std::path::PathBuf;
 use unicode_width::UnicodeWidthStr;
 
 /// Clears the terminal.
@@ -122,4 +123,14 @@ fn write_value(text: &mut String, value: &Value, depth: usize) {
             let _ = writeln!(text, "{indent}{}", inline(value));
         }
     }
+}
+
+/// Adds `paths` to an object, and their exact bytes if one is not UTF-8.
+pub(crate) fn with_paths(mut object: Value, paths: &[PathBuf]) -> Value {
+    let paths: Vec<_> = paths.iter().map(|path| path.as_os_str().as_encoded_bytes()).collect();
+    object["paths"] = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+    if paths.iter().any(|path| str::from_utf8(path).is_err()) {
+        object["path_bytes"] = json!(paths);
+    }
+    object
 }

@@ -34,6 +34,13 @@ use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::Duration;
 
+/// Exit code if there are no findings.
+pub(crate) const CLEAN: u8 = 0;
+/// Exit code if errors are left.
+pub(crate) const ERRORS: u8 = 4;
+/// Exit code of a check that failed or is incomplete.
+pub(crate) const OPERATIONAL_ERROR: u8 = 8;
+
 /// Maximum number of findings that are stored. Further findings are only counted.
 const FINDINGS_MAX: usize = 10_000;
 

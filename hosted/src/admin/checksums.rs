@@ -7,6 +7,7 @@
 //! * A file keeps its unit unless all of its checksums have just matched.
 
 pub(crate) mod digests;
+pub(crate) mod pass;
 
 use super::throttle::Pace;
 use outrider_api::checksums::ChecksumAction::{self, Add, Off, Show, Verify};

@@ -1,9 +1,10 @@
 //! `outrider bad-data`: lists, verifies and accepts the files with corrupt or unreadable data.
 
-use super::check::{CLEAN, ERRORS, parse_rate};
-use super::checksums::pass::{Pass, Unverifiable, failure};
+use super::check::parse_rate;
 use crate::admin::bad_data::BadData;
+use crate::admin::check::{CLEAN, ERRORS};
 use crate::admin::checksums::Files;
+use crate::admin::checksums::pass::{Pass, Unverifiable, failure};
 use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;

@@ -6,11 +6,11 @@
 //!   last line it processed misses nothing, on any host and after any delay.
 //! * Its only state is its position.
 
-use super::ino_path::with_paths;
 use super::walk_inodes::parse_last;
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use crate::output;
+use crate::output::with_paths;
 use clap::Args;
 use outrider_api::{Feed, Position, ROOT, Volume};
 use rustix::event::Timespec;

@@ -9,7 +9,7 @@
 //!   cannot corrupt it. Any other volume gets a full check.
 
 use super::findings;
-use crate::admin::check::{Checked, Remedy, check_volume};
+use crate::admin::check::{CLEAN, Checked, ERRORS, OPERATIONAL_ERROR, Remedy, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
 use crate::progress::Progress;
 use crate::volume::closed;
@@ -25,12 +25,6 @@ use serde_json::{Map, Value, json};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-/// Exit code if there are no findings.
-pub(super) const CLEAN: u8 = 0;
-/// Exit code if errors are left.
-pub(super) const ERRORS: u8 = 4;
-/// Exit code of a check that failed or is incomplete.
-pub(super) const OPERATIONAL_ERROR: u8 = 8;
 /// The lowest rate limit, in bytes per second.
 const RATE_MIN: u64 = 64 << 10;
 

@@ -1,22 +1,20 @@
 //! `outrider checksums`: shows, adds and turns off the checksums of file data.
 
-pub(super) mod pass;
 mod show;
 
 use super::check::parse_rate;
 use crate::admin::bad_data::BadData;
+use crate::admin::checksums::pass::{Inodes, Pass, Unverifiable, failure, open};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
-use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::{output, size};
 use clap::{Args, Subcommand};
-use outrider_api::checksums::{ChecksumAction, Unit};
-use outrider_api::{Error, FileKind, Ino, ROOT, resolve};
+use outrider_api::checksums::Unit;
+use outrider_api::{Error, FileKind, Ino, resolve};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use pass::{Inodes, Pass, Unverifiable, failure};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
@@ -88,16 +86,6 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
             })
         }
         Action::Off(selection) => change(selection, None, Listed::Accept, Files::turn_off),
-    }
-}
-
-/// The mount of `path`, if it serves this caller's calls and its volume has the feature.
-pub(super) fn open(path: &Path, rate: Option<NonZeroU64>) -> Result<Files, Failure> {
-    let volume = volume_of(path)?;
-    let served = volume.checksums(ROOT, 0..0, ChecksumAction::Verify);
-    match served.and_then(|_| volume.identity()).map_err(failure(path))?.has_checksums {
-        true => Ok(Files::new(volume, rate)),
-        false => Err(failure(path)(Error::NotSupported)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `outrider incidents`: lists and accepts the losses and errors that nodes have reported.
 
-use super::check::{CLEAN, ERRORS};
+use crate::admin::check::{CLEAN, ERRORS};
 use crate::admin::connection::Target;
 use crate::admin::incidents;
 use crate::admin::snapshots::show_time;

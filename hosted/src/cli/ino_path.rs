@@ -4,11 +4,12 @@ use crate::admin::snapshot_files::{PathFinder, tops};
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use crate::output;
+use crate::output::with_paths;
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::sys::escape::plain;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -65,14 +66,4 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         output::put_verbatim(&path)?;
     }
     Ok(())
-}
-
-/// Adds `paths` to an object, and their exact bytes if one is not UTF-8.
-pub(super) fn with_paths(mut object: Value, paths: &[PathBuf]) -> Value {
-    let paths: Vec<_> = paths.iter().map(|path| path.as_os_str().as_encoded_bytes()).collect();
-    object["paths"] = paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
-    if paths.iter().any(|path| str::from_utf8(path).is_err()) {
-        object["path_bytes"] = json!(paths);
-    }
-    object
 }

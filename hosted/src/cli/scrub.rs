@@ -6,17 +6,13 @@
 //! * Only a complete check is recorded as a scrub. Bad blocks are reported in any case.
 //! * With `--all`, a failure on one volume does not keep the others from being scrubbed.
 
-mod data;
-mod snapshots;
-
 use super::check;
-use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
-use crate::admin::age::Age;
+use super::check::{check_with_progress, parse_rate};
 use crate::admin::bad_blocks::{self, Reported};
-use crate::admin::check::{Checked, Remedy};
+use crate::admin::check::{CLEAN, Checked, ERRORS, OPERATIONAL_ERROR, Remedy};
 use crate::admin::connection::Target;
+use crate::admin::scrub::{Request, data};
 use crate::failure::Failure;
-use crate::health::names::duration;
 use crate::output;
 use crate::volume::device::DeviceReader;
 use clap::Args;
@@ -27,11 +23,10 @@ use outrider_hosted::sys::log;
 use serde_json::Value;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Exit code if nothing is lost, and the leader rewrites what is bad.
 const CORRECTED: u8 = 1;
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Check a volume in use, and have the leader heal bad blocks.
 ///
@@ -78,17 +73,9 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Whether `--min-age` skips what was last scrubbed at this time. If so, prints that.
-    fn skips(&self, name: &str, last_ms: impl FnOnce() -> Option<u64>) -> Result<bool, Failure> {
-        if let Some(days) = self.min_age
-            && let Some(last_ms) = last_ms()
-            && let Age::Past(age) = Age::of_ms(last_ms, clock_ms())
-            && age < DAY * days
-        {
-            let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
-            return output::put(line.as_bytes()).map(|()| true);
-        }
-        Ok(false)
+    fn request(&self) -> Request {
+        let Options { json, rate, from, add_idle, all, min_age, .. } = *self;
+        Request { json, rate, from, add_idle, all, min_age }
     }
 }
 
@@ -117,7 +104,7 @@ fn log_failure(failure: &Failure) -> u8 {
 fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
     if options.data {
         // A refusal must not come after hours.
-        data::open(options, target)?;
+        data::open(&options.request(), target)?;
     }
     let mut value = Value::Null;
     let status = scrub_metadata(options, &target.device, &mut value)?
@@ -127,8 +114,8 @@ fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
 
 /// Does what `--data` asks for, like [`scrub_metadata`].
 fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
-    let files = if options.data { data::open(options, target) } else { Ok(None) };
-    let scrub = |files| data::scrub(options, &target.device, &files);
+    let files = if options.data { data::open(&options.request(), target) } else { Ok(None) };
+    let scrub = |files| data::scrub(&options.request(), &target.device, &files);
     match files.and_then(|files| files.map(scrub).transpose()) {
         Ok(Some((code, data))) => {
             value["data"] = data;
@@ -143,7 +130,7 @@ fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
 fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result<u8, Failure> {
     let reader = DeviceReader::open_with_retries(device)?;
     let (volume, name) = (reader.volume()?, reader.name());
-    if options.skips(name, || bad_blocks::last_scrub_ms(&reader, &volume))? {
+    if options.request().skips(name, || bad_blocks::last_scrub_ms(&reader, &volume))? {
         return Ok(CLEAN);
     }
     reader.check_up()?;

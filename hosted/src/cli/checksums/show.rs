@@ -6,8 +6,8 @@
 //! * A walk follows no symbolic link below its top, and enters no other mount.
 //! * A file with several names counts once in the totals.
 
-use super::pass::failure;
 use super::{Selection, note_skipped};
+use crate::admin::checksums::pass::failure;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::progress::Progress;

@@ -6,13 +6,15 @@
 //! * As text, a problem is printed when it is found, so an interrupted pass loses none.
 
 use crate::admin::bad_data::{self, BadData};
+use crate::admin::check::ERRORS;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files::PathFinder;
-use crate::cli::check::ERRORS;
-use crate::cli::ino_path::with_paths;
+use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
+use crate::output::with_paths;
 use crate::progress::Progress;
 use crate::{output, size};
+use outrider_api::checksums::ChecksumAction;
 use outrider_api::plural::plural;
 use outrider_api::{Error, Ino, ROOT};
 use outrider_core::format::bad_data::{BadRange, BadRanges};
@@ -21,6 +23,7 @@ use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;
@@ -33,18 +36,18 @@ const THREADS: usize = 4;
 
 /// A set of inodes, as a sparse bitmap.
 #[derive(Clone, Default)]
-pub(in crate::cli) struct Inodes(BTreeMap<u64, u64>);
+pub(crate) struct Inodes(BTreeMap<u64, u64>);
 
 impl Inodes {
-    pub(in crate::cli) fn insert(&mut self, ino: Ino) {
+    pub(crate) fn insert(&mut self, ino: Ino) {
         *self.0.entry(ino.0 / 64).or_default() |= 1 << (ino.0 % 64);
     }
 
-    pub(in crate::cli) fn contains(&self, ino: Ino) -> bool {
+    pub(crate) fn contains(&self, ino: Ino) -> bool {
         self.0.get(&(ino.0 / 64)).is_some_and(|word| word >> (ino.0 % 64) & 1 == 1)
     }
 
-    pub(in crate::cli) fn set(&mut self, ino: Ino, is_member: bool) {
+    pub(crate) fn set(&mut self, ino: Ino, is_member: bool) {
         if is_member {
             self.insert(ino);
         } else if let Some(word) = self.0.get_mut(&(ino.0 / 64)) {
@@ -52,11 +55,11 @@ impl Inodes {
         }
     }
 
-    pub(in crate::cli) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.values().map(|word| u64::from(word.count_ones())).sum()
     }
 
-    pub(in crate::cli) fn iter(&self) -> impl Iterator<Item = Ino> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Ino> {
         self.0.iter().flat_map(|(index, word)| {
             (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| Ino(index * 64 + bit))
         })
@@ -74,20 +77,20 @@ fn explain(error: Error) -> String {
 }
 
 /// Turns such an error into the command's.
-pub(in crate::cli) fn failure(path: &Path) -> impl Fn(Error) -> Failure {
+pub(crate) fn failure(path: &Path) -> impl Fn(Error) -> Failure {
     move |error| Failure::new(format!("{}: {}", path.display(), explain(error)))
 }
 
 /// What becomes of a listed file whose corrupt data has lost its checksum. It was probably
 /// overwritten, but that write may have failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli) enum Unverifiable {
+pub(crate) enum Unverifiable {
     Stays,
     Leaves,
 }
 
 /// The results so far.
-pub(in crate::cli) struct Pass {
+pub(crate) struct Pass {
     is_json: bool,
     progress: Progress,
     files: u64,
@@ -102,7 +105,7 @@ pub(in crate::cli) struct Pass {
 }
 
 impl Pass {
-    pub(in crate::cli) fn new(is_json: bool) -> Pass {
+    pub(crate) fn new(is_json: bool) -> Pass {
         let (files, totals, bad, failed, problems, reported, finder) = Default::default();
         Pass {
             is_json,
@@ -119,29 +122,29 @@ impl Pass {
     }
 
     /// The inodes with bad data or an error.
-    pub(in crate::cli) fn reported(&self) -> &Inodes {
+    pub(crate) fn reported(&self) -> &Inodes {
         &self.reported
     }
 
     /// Counts files that need no work, and their bytes without checksums.
-    pub(in crate::cli) fn count_unchanged(&mut self, files: u64, unprotected: u64) {
+    pub(crate) fn count_unchanged(&mut self, files: u64, unprotected: u64) {
         self.files += files;
         self.totals.unprotected += unprotected;
     }
 
     /// Whether an error has kept it from finishing some file.
-    pub(in crate::cli) fn has_failures(&self) -> bool {
+    pub(crate) fn has_failures(&self) -> bool {
         self.failed > 0
     }
 
     /// The bad data that it has found, as far as a volume's list can hold it.
-    pub(in crate::cli) fn bad_ranges(&self) -> &[BadRange] {
+    pub(crate) fn bad_ranges(&self) -> &[BadRange] {
         self.bad_ranges.all()
     }
 
     /// Verifies the selected files of the list of bad data, unless it has reported them already.
     /// Returns those that are sound or deleted.
-    pub(in crate::cli) fn verify_listed(
+    pub(crate) fn verify_listed(
         &mut self,
         files: &Files,
         list: &BadData,
@@ -178,7 +181,7 @@ impl Pass {
 
     /// Does `work` on each file, in the order of their numbers. `on_progress` gets the lowest
     /// unfinished inode, at least once a second.
-    pub(in crate::cli) fn run(
+    pub(crate) fn run(
         &mut self,
         files: &Files,
         inodes: &Inodes,
@@ -222,7 +225,7 @@ impl Pass {
     }
 
     /// Records the result for one inode.
-    pub(in crate::cli) fn note(
+    pub(crate) fn note(
         &mut self,
         files: &Files,
         ino: Ino,
@@ -274,7 +277,7 @@ impl Pass {
 
     /// Returns the exit code, in which `failed` stands for errors, and the JSON. Without that, it
     /// prints the totals.
-    pub(in crate::cli) fn finish(mut self, failed: u8) -> Result<(u8, Value), Failure> {
+    pub(crate) fn finish(mut self, failed: u8) -> Result<(u8, Value), Failure> {
         self.progress.erase();
         let Found { protected, unprotected, added, .. } = self.totals;
         let value = json!({
@@ -297,5 +300,15 @@ impl Pass {
             }
         }
         output::put(if self.is_json { &[] } else { text.as_bytes() }).map(|()| (status, value))
+    }
+}
+
+/// The mount of `path`, if it serves this caller's calls and its volume has the feature.
+pub(crate) fn open(path: &Path, rate: Option<NonZeroU64>) -> Result<Files, Failure> {
+    let volume = volume_of(path)?;
+    let served = volume.checksums(ROOT, 0..0, ChecksumAction::Verify);
+    match served.and_then(|_| volume.identity()).map_err(failure(path))?.has_checksums {
+        true => Ok(Files::new(volume, rate)),
+        false => Err(failure(path)(Error::NotSupported)),
     }
 }

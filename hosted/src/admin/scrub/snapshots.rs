@@ -12,10 +12,10 @@
 //!   cannot be compared on the device, the snapshot's directories are walked instead.
 
 use crate::admin::checksums::digests::Digests;
+use crate::admin::checksums::pass::{Inodes, Pass, failure};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files;
 use crate::admin::snapshots::ready;
-use crate::cli::checksums::pass::{Inodes, Pass, failure};
 use crate::failure::Failure;
 use crate::volume::lookups::Lookups;
 use outrider_api::checksums::Unit;

@@ -8,16 +8,16 @@
 //!   meanwhile, and the next one continues there after an interruption.
 //! * A file in the list of bad data gets no checksums, and leaves the list once it is found sound.
 
-use super::{Options, snapshots};
+use super::snapshots;
 use crate::admin::bad_blocks::last_scrub_ms;
 use crate::admin::bad_data::BadData;
+use crate::admin::check::{CLEAN, OPERATIONAL_ERROR};
 use crate::admin::checksums::digests::Digests;
+use crate::admin::checksums::pass::{self, Inodes, Pass, Unverifiable, failure};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
+use crate::admin::scrub::Request;
 use crate::admin::snapshot_files;
-use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
-use crate::cli::checksums;
-use crate::cli::checksums::pass::{Inodes, Pass, Unverifiable, failure};
 use crate::daemon::mount::existing::hides_snapshots;
 use crate::failure::Failure;
 use crate::output;
@@ -42,10 +42,10 @@ const RUNNING_MS: u64 = 3_600_000;
 const SAME_RUN_MS: u64 = 72_000_000;
 
 /// The mount to read through. `None` for a volume whose data `--all` leaves out.
-pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, Failure> {
+pub(crate) fn open(request: &Request, target: &Target) -> Result<Option<Files>, Failure> {
     let Target { device, mounted } = target;
-    let open = |at: &Path| checksums::open(at, Some(options.rate)).map(Some);
-    if let Some(at) = mounted.as_deref().filter(|_| !options.all) {
+    let open = |at: &Path| pass::open(at, Some(request.rate)).map(Some);
+    if let Some(at) = mounted.as_deref().filter(|_| !request.all) {
         return open(at);
     }
     let source = device.canonicalize().unwrap_or_else(|_| device.clone());
@@ -59,7 +59,7 @@ pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, 
         None => "a mount of the whole volume on this host",
     };
     let line = format!("the data of {} is not verified; that needs {why}", plain(device.display()));
-    match options.all {
+    match request.all {
         true => output::put(format!("{line}\n").as_bytes()).map(|()| None),
         false => Err(Failure::new(line)),
     }
@@ -81,19 +81,19 @@ fn omitted_snapshots(files: &Files) -> Result<Option<String>, Failure> {
 }
 
 /// Returns the exit code and the JSON.
-pub(super) fn scrub(
-    options: &Options,
+pub(crate) fn scrub(
+    request: &Request,
     device: &Path,
     files: &Files,
 ) -> Result<(u8, Value), Failure> {
     let (volume, failure) = (&files.volume, failure(files.volume.path()));
     let name = format!("the data of {}", plain(volume.path().display()));
-    let stored = options.min_age.and_then(|_| volume.getxattr(ROOT, RECORD_XATTR).ok()?);
+    let stored = request.min_age.and_then(|_| volume.getxattr(ROOT, RECORD_XATTR).ok()?);
     let stored = String::from_utf8(stored.unwrap_or_default()).unwrap_or_default();
     let mut numbers = stored.split(' ').map_while(|word| word.parse::<u64>().ok());
     let (last_ms, position, began_ms) = (numbers.next(), numbers.next(), clock_ms());
     let last_ms = last_ms.filter(|ms| position.is_none() || began_ms.abs_diff(*ms) < RUNNING_MS);
-    if options.skips(&name, || last_ms)? {
+    if request.skips(&name, || last_ms)? {
         return Ok((CLEAN, Value::Null));
     }
     let omission = omitted_snapshots(files)?;
@@ -102,7 +102,7 @@ pub(super) fn scrub(
     {
         log::warn(warning);
     }
-    let mut records = options.min_age.is_some();
+    let mut records = request.min_age.is_some();
     let mut record = |text: String| {
         if records
             && let Err(error) = volume.setxattr(ROOT, RECORD_XATTR, text.as_bytes(), XattrMode::Any)
@@ -112,19 +112,19 @@ pub(super) fn scrub(
         }
         records
     };
-    let (from, mut recorded_at) = (options.from.or(position).unwrap_or(0), Instant::now());
+    let (from, mut recorded_at) = (request.from.or(position).unwrap_or(0), Instant::now());
     // Without a record of its own, a daily timer would read all data every day.
-    if !record(format!("{began_ms} {from}")) && options.skips(&name, || earlier_scrub_ms(device))? {
+    if !record(format!("{began_ms} {from}")) && request.skips(&name, || earlier_scrub_ms(device))? {
         return Ok((CLEAN, Value::Null));
     }
     let inodes = list(files, from).map_err(&failure)?;
-    let (mut pass, known) = (Pass::new(options.json), Digests::new());
+    let (mut pass, known) = (Pass::new(request.json), Digests::new());
     let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
     let listed = bad_data.as_ref().map(|list| &list.entries);
     let work = |ino, found: &mut Found| {
         files.scrub(ino, &known, found)?;
         let is_sound = found.is_sound() && listed.is_some_and(|it| !it.contains_key(&ino));
-        let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && is_sound);
+        let idle_s = request.add_idle.filter(|_| found.unprotected > 0 && is_sound);
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
             None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
             Some(result) => result,
