@@ -1,13 +1,10 @@
 //! `outrider reserve`: fencing by persistent reservations.
 
-mod hold;
-mod nodes;
-mod prune;
 mod status;
-mod switch;
 mod test;
 
 use crate::admin::connection::Target;
+use crate::admin::reserve::{hold, prune, switch};
 use crate::failure::{Failure, USAGE};
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;

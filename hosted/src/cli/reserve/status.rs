@@ -1,6 +1,6 @@
 //! `outrider reserve status`: the setting, the device's state, and whether the two agree.
 
-use super::nodes::{self, Node};
+use crate::admin::reserve::nodes::{self, Node};
 use crate::failure::Failure;
 use crate::output::{self, heading, table};
 use crate::volume::device::DeviceReader;

@@ -1,67 +1,13 @@
-//! `outrider reserve test`: another host preempts this one, which then tries to write.
-//!
-//! # Invariants
-//!
-//! * The command holds [`Lock::Registrar`] until it has tried, so no daemon of this host registers
-//!   meanwhile. Their writes wait, as after any preempt of a host that was not evicted.
-//! * It writes only to a block that is never used, and leaves its contents as they are.
-//! * While it holds the lock, every wait has a timeout, also that for a path that hangs.
+//! `outrider reserve test`: its report.
 
-use super::nodes;
-use crate::admin::connection::{self, VerifiedLeader};
+use crate::admin::reserve::nodes;
+use crate::admin::reserve::test::{Fenced, Verdict, test};
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::reservation::{device_error, open_host};
-use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
-use outrider_core::reservation::{Host, Lock};
-use outrider_hal::{BlockNo, Clock};
-use outrider_hosted::platform::clock::{BootClock, Polling};
-use outrider_hosted::platform::reservation::{Error, LinuxHost, WriteTest};
-use outrider_hosted::sys::log::warn;
-use outrider_hosted::sys::waiting::Waiting;
 use serde_json::json;
 use std::path::Path;
-use std::time::Duration;
-
-/// The last of the unused blocks before the super block.
-const UNUSED_BLKNO: BlockNo = BlockNo(15);
-/// Timeout for the leader's answer, and then for the preempt.
-const TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The result of a test that ran to its end.
-pub(super) enum Verdict {
-    /// The device refused this host's writes.
-    Fenced(Fenced),
-    /// It reported the preempt, and this host could still write.
-    Unfenced(Failure),
-}
-
-/// A successful test.
-pub(super) struct Fenced {
-    preempt_ms: u64,
-    refused: Vec<String>,
-    /// The paths that cannot be read, on which only the keys were checked.
-    skipped: Vec<String>,
-}
-
-impl Fenced {
-    pub(super) fn describe(&self) -> String {
-        let (ms, refused, skipped) =
-            (self.preempt_ms, self.refused.join(", "), self.skipped.join(", "));
-        let standby = match skipped.is_empty() {
-            true => String::new(),
-            false => format!("only the keys were checked on {skipped} (standby or unreadable); "),
-        };
-        format!(
-            "another host preempted this one in {ms} ms, and a write through {refused} was \
-             refused; {standby}this host is registered again"
-        )
-    }
-}
 
 pub(super) fn run(path: &Path, json: bool) -> Result<(), Failure> {
     let reader = DeviceReader::open(path)?;
@@ -83,94 +29,4 @@ pub(super) fn run(path: &Path, json: bool) -> Result<(), Failure> {
             output::put(format!("{name}: {}\n", fenced.describe()).as_bytes())
         }
     }
-}
-
-/// Has this host preempted, tries to write, and registers again.
-pub(super) fn test(
-    path: &Path,
-    volume: &Super,
-    leader: &VerifiedLeader,
-    host: &mut LinuxHost,
-) -> Result<Verdict, Failure> {
-    let failed = |error| device_error(path, "test", &error);
-    host.register_once().and_then(|()| host.device().state()?.check()).map_err(failed)?;
-    let before = host.device().test_writes(UNUSED_BLKNO).map_err(failed)?;
-    if before.accepted.is_empty() && before.refused.is_empty() {
-        return Err(failed(Error::Failed("none of its paths can be read".to_owned())));
-    }
-    if before.accepted.is_empty() || !host.lock(Lock::Registrar) {
-        let name = path.display();
-        return Err(Failure::new(format!("this host is still registering with {name}; retry")));
-    }
-    let verdict = preempt_this_host(path, volume, leader, host)
-        .and_then(|took| judge(path, host, took).map_err(failed));
-    host.unlock(Lock::Registrar);
-    let registered = host.register_once().map_err(failed);
-    match verdict? {
-        verdict @ Verdict::Fenced(_) => registered.map(|()| verdict),
-        verdict @ Verdict::Unfenced(_) => Ok(verdict),
-    }
-}
-
-/// Checks that this host, which was preempted, can write on no path.
-fn judge(path: &Path, host: &LinuxHost, took: Duration) -> Result<Verdict, Error> {
-    let WriteTest { accepted, refused, skipped } = host.device().test_writes(UNUSED_BLKNO)?;
-    if !accepted.is_empty() {
-        return Ok(Verdict::Unfenced(Failure::new(format!(
-            "{} accepted a write through {} after this host was preempted, so it fences no host \
-             (do two hosts share an initiator name or NVMe host id, or do its gateways keep \
-             separate reservations?)",
-            path.display(),
-            accepted.join(", ")
-        ))));
-    }
-    if refused.is_empty() {
-        return Err(Error::Failed("none of its paths can be read".to_owned()));
-    }
-    let state = host.device().state()?;
-    if let Err(error) = state.check_excluded(host.key()) {
-        let what = format!("{} fences no host: {error}", path.display());
-        return Ok(Verdict::Unfenced(Failure::new(what)));
-    }
-    state.check_read()?;
-    if let Err(error) = state.check_abort() {
-        warn(&format!("{}: {error}", path.display()));
-    }
-    Ok(Verdict::Fenced(Fenced { preempt_ms: took.as_millis() as u64, refused, skipped }))
-}
-
-/// Asks the leader for the preempt, and waits until this host's key is gone from a path. Returns
-/// the time.
-fn preempt_this_host(
-    path: &Path,
-    volume: &Super,
-    leader: &VerifiedLeader,
-    host: &LinuxHost,
-) -> Result<Duration, Failure> {
-    let (name, began) = (path.display(), BootClock.now());
-    let take =
-        |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::TestPreempt).then_some(());
-    let request = ClientRequest::TestPreempt(host.key());
-    let what = match connection::request_with_timeout(TIMEOUT, volume, leader, &request, take) {
-        Ok(Ok(())) => None,
-        Ok(Err(ErrorCode::NotFound)) => {
-            Some(format!("no other host can preempt this one; mount {name} on a second host"))
-        }
-        Ok(Err(error)) => Some(format!("the leader of {name} refused the test ({error}); retry")),
-        Err(why) => Some(format!("cannot reach the leader of {name}: {why}; retry")),
-    };
-    what.map_or(Ok(()), |what| Err(Failure::new(what)))?;
-    let _waiting = Waiting::on("another host to preempt this one");
-    let polling = Polling::start(TIMEOUT, POLL_INTERVAL);
-    let state = || host.device().state().map_err(|error| device_error(path, "test", &error));
-    while state()?.lists(host.key()) {
-        if !polling.pause() {
-            return Err(Failure::new(format!(
-                "no other host has preempted this one on {name} within {} s; see the logs of \
-                 their mounts",
-                TIMEOUT.as_secs()
-            )));
-        }
-    }
-    Ok(BootClock.now().since(began))
 }

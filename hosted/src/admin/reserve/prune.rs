@@ -17,7 +17,7 @@ use outrider_core::reservation::Host;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-pub(super) fn run(path: &Path, force: bool) -> Result<(), Failure> {
+pub(crate) fn run(path: &Path, force: bool) -> Result<(), Failure> {
     let reader = DeviceReader::open(path)?;
     let (volume, name) = (reader.volume_to_use()?, reader.name());
     let failed = |error| device_error(path, "remove keys from", &error);

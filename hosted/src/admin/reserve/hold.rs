@@ -24,7 +24,7 @@ use std::time::Duration;
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until a signal ends the process. The host stays registered.
-pub(super) fn run(path: &Path) -> Result<(), Failure> {
+pub(crate) fn run(path: &Path) -> Result<(), Failure> {
     priority::exempt_from_oom_killer();
     let mut volume = DeviceReader::open(path)?.volume()?;
     loop {

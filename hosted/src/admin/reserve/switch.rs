@@ -45,7 +45,7 @@ fn report(path: &Path, what: &str) -> Result<(), Failure> {
     output::put(format!("{}: {what}\n", plain(path.display())).as_bytes())
 }
 
-pub(super) fn on(target: &Target, force: bool) -> Result<(), Failure> {
+pub(crate) fn on(target: &Target, force: bool) -> Result<(), Failure> {
     let path = &target.device;
     let reader = DeviceReader::open(path)?;
     let (volume, name) = (reader.volume_to_use()?, reader.name());
@@ -168,7 +168,7 @@ fn clear(host: &mut LinuxHost) -> Result<(), Error> {
     host.device().clear(host.key())
 }
 
-pub(super) fn off(target: &Target, force: bool) -> Result<(), Failure> {
+pub(crate) fn off(target: &Target, force: bool) -> Result<(), Failure> {
     let path = &target.device;
     let found = find_volume(path);
     let host = match (&found, ReservationKey::new(ANONYMOUS_KEY)) {

@@ -13,29 +13,29 @@ use outrider_hosted::sys::escape::plain;
 use std::time::Duration;
 
 /// A server or a mount.
-pub(super) struct Node {
+pub(crate) struct Node {
     /// `server N` or `client N`.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The name of its host, if a mount there has reported it.
-    pub(super) host: Option<String>,
-    pub(super) key: Option<ReservationKey>,
+    pub(crate) host: Option<String>,
+    pub(crate) key: Option<ReservationKey>,
     /// An evicted client needs no registration.
-    pub(super) is_evicted: bool,
+    pub(crate) is_evicted: bool,
 }
 
 impl Node {
-    pub(super) fn is_listed_in(&self, keys: &[ReservationKey]) -> bool {
+    pub(crate) fn is_listed_in(&self, keys: &[ReservationKey]) -> bool {
         self.key.is_some_and(|key| keys.contains(&key))
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let host = self.host.as_ref().map_or(String::new(), |host| format!(" on {host}"));
         format!("{}{host}", self.name)
     }
 }
 
 /// The leader, if one runs.
-pub(super) fn leader(
+pub(crate) fn leader(
     reader: &DeviceReader,
     volume: &Super,
 ) -> Result<Option<VerifiedLeader>, Failure> {
@@ -44,7 +44,7 @@ pub(super) fn leader(
 }
 
 /// The leader, which must run.
-pub(super) fn running_leader(
+pub(crate) fn running_leader(
     reader: &DeviceReader,
     volume: &Super,
 ) -> Result<VerifiedLeader, Failure> {
@@ -54,7 +54,7 @@ pub(super) fn running_leader(
 }
 
 /// The leader, which must run, of a volume that must have reservations on.
-pub(super) fn enforcing_leader(
+pub(crate) fn enforcing_leader(
     reader: &DeviceReader,
     volume: &Super,
 ) -> Result<VerifiedLeader, Failure> {
@@ -66,7 +66,7 @@ pub(super) fn enforcing_leader(
 }
 
 /// The nodes of a volume that this leader serves. Takes one lease, to see which servers run.
-pub(super) fn list(
+pub(crate) fn list(
     reader: &DeviceReader,
     volume: &Super,
     leader: &VerifiedLeader,
