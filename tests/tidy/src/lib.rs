@@ -351,6 +351,9 @@ impl File<'_> {
             if let Some(what) = error_logs::find(self.path, line).filter(|_| index < lines) {
                 self.find(index + 1, what);
             }
+            if self.path.starts_with("hosted/src/admin") && index < lines {
+                self.check_admin_line(index + 1, line);
+            }
             if in_core && index < lines {
                 self.check_core_line(index + 1, line);
             }
@@ -371,6 +374,13 @@ impl File<'_> {
             && !may.contains(&used)
         {
             self.find(line, format!("{name} must not depend on {used}"));
+        }
+    }
+
+    /// The commands in `cli` call `admin`, and never the other way round.
+    fn check_admin_line(&mut self, number: usize, line: &str) {
+        if line.contains("crate::cli") || words(line).any(|word| word == "clap") {
+            self.find(number, "admin must not depend on cli or clap: pass it a request");
         }
     }
 
