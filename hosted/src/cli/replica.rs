@@ -1,4 +1,7 @@
 //! `outrider replica`: the commands for passive copies of a volume.
+//!
+//! These modules have the options, the locks and the reports. `outrider_repair::replica` does the
+//! work on the device. `docs/replicas.md` is the guide.
 
 mod command;
 mod demote;
@@ -53,7 +56,7 @@ struct Owned {
 }
 
 fn parse_any(text: &str) -> Result<ManualFence, &'static str> {
-    parse_manual_fence(text).ok().filter(|it| *it == ManualFence::All).ok_or("expected any")
+    parse_manual_fence(text).ok().filter(|fence| *fence == ManualFence::All).ok_or("expected any")
 }
 
 impl Options {
@@ -74,9 +77,8 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         Action::Sync(options) => sync::run(options),
         Action::Serve(options) => serve::run(options).map(|()| 0),
         Action::Status(options) => status::run(options),
-        Action::Verify(options) => {
-            verify::run(options).map_err(|it| Failure { status: FSCK_OPERATIONAL_ERROR, ..it })
-        }
+        Action::Verify(options) => verify::run(options)
+            .map_err(|failure| Failure { status: FSCK_OPERATIONAL_ERROR, ..failure }),
         Action::Promote(options) => promote::run(options).map(|()| 0),
         Action::Demote(options) => demote::run(options).map(|()| 0),
         Action::Retire(options) => retire::run(options).map(|()| 0),

@@ -3,6 +3,7 @@
 //!
 //! A block that was accepted as bad looks like any other: zeros without a checksum read well. So
 //! the replica keeps a list of such blocks, and the promoted volume starts with it.
+//! `docs/internals/format/replicas.md` has the bytes.
 //!
 //! | fault in the replica's own list | meaning |
 //! |---|---|
@@ -81,7 +82,9 @@ pub(super) struct Annex {
 }
 
 fn emit_ranges(ranges: &BadRanges, bytes: &mut Vec<u8>) {
-    ranges.all().iter().for_each(|entry| bytes.extend(entry.emit().as_bytes()));
+    for entry in ranges.all() {
+        bytes.extend(entry.emit().as_bytes());
+    }
 }
 
 fn load(records: &[BadRangeRecord]) -> BadRanges {

@@ -39,6 +39,7 @@ struct Part {
 /// Units whose checksums are in force.
 #[derive(Clone, Default)]
 pub(super) struct Batch {
+    /// The file, the size and the expected checksum of each unit.
     units: Vec<(Ino, Unit, u32)>,
     parts: Vec<Part>,
 }
@@ -66,18 +67,22 @@ impl Batch {
     /// Reads all blocks, keeps the units that fail, and returns the blocks of the others.
     pub(super) fn verify(&mut self, read: &mut ReadData<'_>) -> Vec<BlockNo> {
         self.parts.sort_unstable_by_key(|part| part.blkno);
+
         let mut sums = vec![0; self.units.len()];
         let mut blocks = Vec::new();
         let mut left = &self.parts[..];
         while let Some(first) = left.first().map(|part| part.blkno) {
+            // One read takes adjacent blocks. A shared block may be there more than once.
             let is_near = |pair: &&[Part]| {
                 pair[1].blkno.0 <= pair[0].blkno.0 + 1 && pair[1].blkno.0 < first.0 + REQUEST_BLOCKS
             };
             let count = 1 + left.windows(2).take_while(is_near).count();
             let parts = left.split_off(..count).expect("it has that many");
+
             let length = (parts[count - 1].blkno.0 - first.0) as usize + 1;
             blocks.resize(blocks.len().max(length), Block::ZERO);
             read(first, &mut blocks[..length]);
+
             for part in parts {
                 let bytes = &blocks[(part.blkno.0 - first.0) as usize].0[..part.bytes.into()];
                 let (_, unit, _) = self.units[part.unit as usize];
@@ -85,6 +90,7 @@ impl Batch {
                 sums[part.unit as usize] ^= unit.combine(0, position, &[block_sum(0, bytes)]);
             }
         }
+
         let is_sound =
             |part: &mut Part| sums[part.unit as usize] == self.units[part.unit as usize].2;
         self.parts.extract_if(.., is_sound).map(|part| part.blkno).collect()
@@ -123,9 +129,8 @@ impl<'a, 'd> Checksums<'a, 'd> {
     /// The file with this number, if its checksums are on.
     pub(super) fn file(&mut self, ino: Ino) -> Result<Option<Checked>, Error> {
         let value = self.inodes.get(&Key::inode(ino).into(), &|blkno| self.items.read(blkno))?;
-        let inode = value.and_then(|value| Inode::parse(value).ok());
-        Ok(inode
-            .and_then(|it| Some(Checked { ino, size: it.size, unit: it.checksums.active_unit()? })))
+        let Some(inode) = value.and_then(|value| Inode::parse(value).ok()) else { return Ok(None) };
+        Ok(inode.checksums.active_unit().map(|unit| Checked { ino, size: inode.size, unit }))
     }
 
     /// Adds those of a file's units that have checksums in force, until the batch is full. Leaves
@@ -136,26 +141,34 @@ impl<'a, 'd> Checksums<'a, 'd> {
         units: &mut Range<u64>,
         batch: &mut Batch,
     ) -> Result<(), Error> {
-        let (items, unit_blocks) = (self.items, unit.blocks());
+        let items = self.items;
+        let unit_blocks = unit.blocks();
         let read = |blkno| items.read(blkno);
         let end_block = size.div_ceil(BLOCK_BYTES as u64).min(FileBlock::MAX.0 + 1);
         units.end = units.end.min(end_block.div_ceil(unit_blocks));
+
         while !units.is_empty() && !batch.is_full() {
             let index = units.start / ITEM_UNITS;
             let these = units.start..units.end.min((index + 1) * ITEM_UNITS);
             units.start = these.end;
             let value = self.sums.get(&Key::checksums(ino, index).into(), &read)?;
-            let Some(item) = value.and_then(|it| ChecksumItem::parse(it).ok()) else { continue };
-            let (mut at, end) = (these.start * unit_blocks, end_block.min(these.end * unit_blocks));
+            let item = value.and_then(|value| ChecksumItem::parse(value).ok());
+            let Some(item) = item else { continue };
+
+            // Walk the extents of the units that this item covers.
+            let mut at = these.start * unit_blocks;
+            let end = end_block.min(these.end * unit_blocks);
             let mut last_unit = None;
             while at < end {
                 let keys = Key::extent(ino, FileBlock(at))..=Key::extent(ino, FileBlock::MAX);
                 let found = |key: &Key, value: &[u8]| (key.second + 1, items.mapped(key, value));
                 let Some((after, mapped)) = self.extents.first(keys, &read, found)? else { break };
-                for (mapped, block) in mapped
-                    .into_iter()
-                    .flat_map(|it| (it.first.max(at)..after.min(end)).map(move |block| (it, block)))
-                {
+                let Some(mapped) = mapped else {
+                    at = after;
+                    continue;
+                };
+
+                for block in mapped.first.max(at)..after.min(end) {
                     let Some(sum) = item.get(block / unit_blocks) else { continue };
                     if last_unit.replace(block / unit_blocks) != Some(block / unit_blocks) {
                         batch.units.push((ino, unit, sum));
@@ -180,9 +193,12 @@ pub(super) fn unchecked_data(
     snapshot: &Snapshot,
     volume_blocks: u64,
 ) -> Result<BlockMap, Error> {
-    let (empty, manifest) = (items.manifest(None)?, items.manifest(Some(snapshot))?);
+    let empty = items.manifest(None)?;
+    let manifest = items.manifest(Some(snapshot))?;
     let mut checksums = Checksums::new(items, &manifest);
-    let (mut all, mut checked) = (BlockMap::new(volume_blocks), BlockMap::new(volume_blocks));
+    let mut all = BlockMap::new(volume_blocks);
+    let mut checked = BlockMap::new(volume_blocks);
+
     items.diff([&empty, &manifest], |key, [_, value]| {
         let Some(mapped) = value.and_then(|value| items.mapped(key, value)) else { return Ok(()) };
         all.insert(mapped.blocks);
@@ -192,7 +208,9 @@ pub(super) fn unchecked_data(
         while !units.is_empty() {
             let mut batch = Batch::default();
             checksums.add(file, &mut units, &mut batch)?;
-            batch.blocks_from(0).for_each(|block| checked.insert(block));
+            for block in batch.blocks_from(0) {
+                checked.insert(block);
+            }
         }
         Ok(())
     })?;

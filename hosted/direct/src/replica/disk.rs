@@ -39,12 +39,27 @@ impl<'d> Disk<'d> {
         blocks
     }
 
+    /// Reads the blocks from `start` on, and returns those of `others` that differ from them, each
+    /// with its address.
+    pub(super) fn differing<'b>(
+        &self,
+        start: BlockNo,
+        others: &'b [Block],
+    ) -> Vec<(u64, &'b Block)> {
+        let found = self.get(Extent::new(start, others.len() as u64));
+        let mut differing = Vec::new();
+        for (blkno, (own, other)) in (start.0..).zip(found.iter().zip(others)) {
+            if own.0 != other.0 {
+                differing.push((blkno, other));
+            }
+        }
+        differing
+    }
+
     /// Writes those blocks that differ from the device's, durably.
     pub(super) fn replace(&self, start: BlockNo, blocks: &[Block]) -> Result<(), Error> {
-        let found = self.get(Extent::new(start, blocks.len() as u64));
-        let pairs = (start.0..).zip(blocks).zip(&found);
-        let differing = Vec::from_iter(pairs.filter(|((_, new), old)| new.0 != old.0));
-        for ((blkno, block), _) in &differing {
+        let differing = self.differing(start, blocks);
+        for (blkno, block) in &differing {
             self.put(BlockNo(*blkno), from_ref(block))?;
         }
         if differing.is_empty() { Ok(()) } else { self.sync() }
@@ -52,7 +67,9 @@ impl<'d> Disk<'d> {
 
     pub(super) fn erase_state(&self) -> Result<(), Error> {
         let blank = vec![Block::ZERO; STATE_BLOCKS as usize];
-        STATE_BLKNOS.into_iter().try_for_each(|start| self.replace(start, &blank))?;
+        for start in STATE_BLKNOS {
+            self.replace(start, &blank)?;
+        }
         self.replace(SIZE_BLKNO, &blank[..1])
     }
 }
@@ -81,4 +98,10 @@ impl Device for Disk<'_> {
     fn pause(&mut self, duration: Duration) {
         self.0.borrow_mut().pause(duration);
     }
+}
+
+/// The contents of `part`, out of consecutive `blocks` whose first has the address `start`.
+pub(super) fn part_of(blocks: &[Block], start: BlockNo, part: Extent) -> &[Block] {
+    let offset = (part.start().0 - start.0) as usize;
+    &blocks[offset..][..part.len() as usize]
 }

@@ -41,7 +41,9 @@ impl Files {
     }
 
     pub(super) fn append(&mut self, other: &Files) {
-        other.files.iter().for_each(|file| self.add(&file.snapshot, file.ino));
+        for file in &other.files {
+            self.add(&file.snapshot, file.ino);
+        }
         self.has_more |= other.has_more;
     }
 
@@ -51,7 +53,7 @@ impl Files {
         &self.files
     }
 
-    /// Whether there are more than those.
+    /// Whether there are more files than [`first`](Self::first) returns.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.has_more
@@ -81,7 +83,7 @@ pub enum Error {
     Unreadable,
     /// Only the spare super block is valid.
     BadSuper,
-    /// Neither copy of the state is valid.
+    /// No copy of the state is valid.
     LostState,
     /// The replica, or the replica that is served, lists no snapshot yet.
     NoState,

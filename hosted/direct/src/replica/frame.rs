@@ -1,5 +1,8 @@
 //! The frames on the pipe between a replica and its source.
 //!
+//! The pipe is any command, which may add output of its own, or lose or change bytes. So each
+//! message travels in a frame that shows that. See `docs/internals/format/replicas.md`.
+//!
 //! ```text
 //!   | "ORpl" | length | complement of the length | body | hash |
 //!       4        4                 4                       16
@@ -35,10 +38,12 @@ pub(super) enum Place {
 
 impl Place {
     fn hash(self, body: &[u8]) -> Hash {
-        let (mut key, mut hash) = ([0; 32], Hash::default());
         let (Place::RequestAfter(before) | Place::AnswerTo(before)) = self;
+        let mut key = [0; 32];
         key[..before.len()].copy_from_slice(&before);
         key[before.len()] = u8::from(matches!(self, Place::AnswerTo(_)));
+
+        let mut hash = Hash::default();
         hash.copy_from_slice(&blake3::keyed_hash(&key, body).as_bytes()[..size_of::<Hash>()]);
         hash
     }
@@ -49,10 +54,12 @@ pub(super) fn seal(frame: &mut Vec<u8>, place: Place, emit: impl FnOnce(&mut Vec
     frame.clear();
     frame.resize(HEADER_BYTES, 0);
     emit(frame);
+
     let (header, body) = frame.split_at_mut(HEADER_BYTES);
     assert!(body.len() <= BODY_BYTES_MAX, "every message fits in a frame");
     let length = body.len() as u32;
     header.copy_from_slice([MAGIC, length.to_le_bytes(), (!length).to_le_bytes()].as_flattened());
+
     let hash = place.hash(body);
     frame.extend(hash);
     hash
@@ -64,12 +71,16 @@ pub(super) fn read(
     place: Place,
     body: &mut Vec<u8>,
 ) -> Result<Option<Hash>, Error> {
-    let (mut header, mut hash) = ([[0; 4]; 3], Hash::default());
+    // The first byte is read alone, because only an end before it is no error.
+    let mut header = [[0; 4]; 3];
     let (first, rest) = header.as_flattened_mut().split_at_mut(1);
     match stream.read_exact(first) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
-        begun => begun.and_then(|()| stream.read_exact(rest)).map_err(|it| broken(&it))?,
+        Err(error) => return Err(broken(&error)),
+        Ok(()) => {}
     }
+    stream.read_exact(rest).map_err(|error| broken(&error))?;
+
     let [length, complement] = [header[1], header[2]].map(u32::from_le_bytes);
     if header[0] != MAGIC {
         return Err(Error::Malformed("it has other output than that of outrider replica"));
@@ -77,15 +88,15 @@ pub(super) fn read(
     if length != !complement || length as usize > BODY_BYTES_MAX {
         return Err(Error::Malformed("a frame has an invalid length"));
     }
+
+    let mut hash = Hash::default();
     body.resize(length as usize, 0);
-    stream
-        .read_exact(body)
-        .and_then(|()| stream.read_exact(&mut hash))
-        .map_err(|it| broken(&it))?;
-    match hash == place.hash(body) {
-        true => Ok(Some(hash)),
-        false => Err(Error::Malformed("a frame is corrupt or out of place")),
+    stream.read_exact(body).map_err(|error| broken(&error))?;
+    stream.read_exact(&mut hash).map_err(|error| broken(&error))?;
+    if hash != place.hash(body) {
+        return Err(Error::Malformed("a frame is corrupt or out of place"));
     }
+    Ok(Some(hash))
 }
 
 /// The error for a failed read or write of the pipe.

@@ -4,7 +4,7 @@
 //! source's copy of such a block differs, one of the two is corrupt, and the replica's may be the
 //! only good one.
 
-use super::disk::Disk;
+use super::disk::{Disk, part_of};
 use super::error::Error;
 use super::items::{Blocks, Items};
 use super::storage::Replica;
@@ -19,7 +19,8 @@ pub(super) struct Guard<'d> {
     disk: Disk<'d>,
     volume: Super,
     listed: Vec<Snapshot>,
-    /// What those reach. It takes a scan of all their metadata, and is rarely needed.
+    /// What the listed snapshots reach. It takes a scan of all their metadata, and is rarely
+    /// needed.
     reached: Option<BlockMap>,
     /// The blocks that differ, and were not written.
     pub(super) kept: Blocks,
@@ -27,8 +28,13 @@ pub(super) struct Guard<'d> {
 
 impl<'d> Guard<'d> {
     pub(super) fn new(replica: &Replica<'d>) -> Guard<'d> {
-        let (disk, listed) = (replica.disk.clone(), replica.state.listed.clone());
-        Guard { disk, volume: replica.volume, listed, reached: None, kept: Blocks::new() }
+        Guard {
+            disk: replica.disk.clone(),
+            volume: replica.volume,
+            listed: replica.state.listed.clone(),
+            reached: None,
+            kept: Blocks::new(),
+        }
     }
 
     /// What the listed snapshots reach.
@@ -51,14 +57,15 @@ impl<'d> Guard<'d> {
         self.reached()?;
         let reached = self.reached.as_ref().expect("it has been set");
         let extent = Extent::new(start, theirs.len() as u64);
-        let part = |it: Extent| &theirs[(it.start().0 - start.0) as usize..][..it.len() as usize];
+
         for free in reached.clear_extents(extent) {
-            self.disk.put(free.start(), part(free))?;
+            self.disk.put(free.start(), part_of(theirs, start, free))?;
         }
+
         for used in reached.set_extents(extent) {
-            let pairs = (used.start().0..).zip(self.disk.get(used)).zip(part(used));
-            let differing = pairs.filter(|((_, mine), theirs)| mine.0 != theirs.0);
-            self.kept.extend(differing.map(|((blkno, _), _)| blkno..blkno + 1));
+            for (blkno, _) in self.disk.differing(used.start(), part_of(theirs, start, used)) {
+                self.kept.insert(blkno..blkno + 1);
+            }
         }
         Ok(())
     }

@@ -1,5 +1,9 @@
 //! The items of the snapshots on a replica, and the blocks that they map.
 //!
+//! A replica has no server to ask, so it reads the manifests and runs of its snapshots itself.
+//! From their extents it learns which blocks a snapshot reaches, and which files have a block.
+//! See `docs/internals/storage/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * Blocks are cached, so a reader must not outlive a write of metadata.
@@ -102,13 +106,15 @@ pub(super) fn walk(
     lost: fn(BlockNo) -> Error,
     node: &mut Nodes<'_>,
 ) -> Result<Tables, Error> {
-    let (mut records, mut nodes) = (Vec::<Record>::new(), BTreeSet::new());
+    let mut records = Vec::<Record>::new();
+    let mut nodes = BTreeSet::new();
     let mut walk = Walk::new(Tree::SnapshotManifest, &snapshot.manifest);
     while let Some(place) = walk.pop() {
         let copies = Extent::new(place.blkno(), volume.volume().node_blocks());
         if !copies.is_inside(volume.blocks()) || !nodes.insert(place.blkno()) {
             return Err(lost(place.blkno()));
         }
+
         let block = node(&place, &walk)?;
         for (key, value) in walk.enter(&place, Node::new(&block)) {
             let record = parse_record(key, value, volume.blocks());
@@ -132,17 +138,21 @@ impl<'d> Items<'d> {
     }
 
     pub(super) fn read(&self, blkno: BlockNo) -> Result<Box<Block>, IoError> {
-        let (mut chunks, number) = (self.chunks.borrow_mut(), blkno.0 / CHUNK_BLOCKS);
+        let mut chunks = self.chunks.borrow_mut();
+        let number = blkno.0 / CHUNK_BLOCKS;
         if chunks.len() == CHUNKS_MAX && !chunks.contains_key(&number) {
             chunks.clear();
         }
+
         let chunk = chunks.entry(number).or_insert_with(|| {
             let mut blocks = vec![Block::ZERO; CHUNK_BLOCKS as usize];
             let read = self.disk.clone().read(BlockNo(number * CHUNK_BLOCKS), &mut blocks);
             read.map(|()| blocks).unwrap_or_default()
         });
+
         match chunk.get((blkno.0 % CHUNK_BLOCKS) as usize) {
             Some(block) => Ok(Box::new(block.clone())),
+            // The chunk has an unreadable block, which may be another one.
             None => read_one(&mut self.disk.clone(), blkno),
         }
     }
@@ -152,15 +162,17 @@ impl<'d> Items<'d> {
         walk(snapshot, &self.volume, Error::Corrupt, &mut |place, _| {
             let mut copies = (0..volume.node_blocks()).map(|copy| place.blkno().plus(copy));
             let copy =
-                |blkno| self.read(blkno).ok().filter(|it| is_node(place, it, &volume, blkno));
+                |blkno| self.read(blkno).ok().filter(|block| is_node(place, block, &volume, blkno));
             copies.find_map(copy).ok_or(Error::Corrupt(place.blkno()))
         })
     }
 
     /// The manifest of a snapshot, or an empty one.
     pub(super) fn manifest(&self, snapshot: Option<&Snapshot>) -> Result<Manifest, Error> {
-        let empty = || Ok(Manifest::new(self.volume.volume(), std::iter::empty()));
-        snapshot.map_or_else(empty, |it| Ok(self.tables(it)?.manifest))
+        match snapshot {
+            Some(snapshot) => Ok(self.tables(snapshot)?.manifest),
+            None => Ok(Manifest::new(self.volume.volume(), std::iter::empty())),
+        }
     }
 
     /// The written blocks of an item. An invalid extent maps none, as for a mount.
@@ -189,7 +201,9 @@ impl<'d> Items<'d> {
         mut visit: impl FnMut(Mapped),
     ) -> Result<(), Error> {
         manifest.find(FILE_KEYS, &|blkno| self.read(blkno), |key, value| {
-            self.mapped(key, value).into_iter().for_each(&mut visit);
+            if let Some(mapped) = self.mapped(key, value) {
+                visit(mapped);
+            }
             None::<()>
         })?;
         Ok(())
@@ -227,7 +241,8 @@ impl<'d> Items<'d> {
         entries: &[BadRange],
         snapshots: &[Snapshot],
     ) -> Result<Vec<(BadRange, Snapshot)>, Error> {
-        let (mut left, mut found) = (entries.to_vec(), Vec::new());
+        let mut found = Vec::new();
+        let mut left = entries.to_vec();
         left.retain(|entry| *entry != BadRange::MORE_FILES);
         for snapshot in snapshots.iter().rev() {
             if left.is_empty() {
@@ -236,9 +251,10 @@ impl<'d> Items<'d> {
 
             let manifest = self.tables(snapshot)?.manifest;
             for entry in std::mem::take(&mut left) {
-                match self.maps(&manifest, &entry)? {
-                    true => found.push((entry, *snapshot)),
-                    false => left.push(entry),
+                if self.maps(&manifest, &entry)? {
+                    found.push((entry, *snapshot));
+                } else {
+                    left.push(entry);
                 }
             }
         }
@@ -259,7 +275,8 @@ impl<'d> Items<'d> {
 
     /// Whether a user has changed any file between two snapshots.
     pub(super) fn has_changes(&self, older: &Snapshot, newer: &Snapshot) -> Result<bool, Error> {
-        let (older, newer) = (self.tables(older)?.manifest, self.tables(newer)?.manifest);
+        let older = self.tables(older)?.manifest;
+        let newer = self.tables(newer)?.manifest;
         let mut has_changes = false;
         self.diff([&older, &newer], |key, values| {
             has_changes |= !is_only_read(key, values);
@@ -276,8 +293,9 @@ impl<'d> Items<'d> {
         for snapshot in snapshots.iter().rev().skip(1) {
             let older = self.tables(snapshot)?.manifest;
             self.diff([&newer, &older], |key, [_, value]| {
-                let mapped = value.and_then(|value| self.mapped(key, value));
-                mapped.into_iter().for_each(|mapped| data.insert(mapped.blocks));
+                if let Some(mapped) = value.and_then(|value| self.mapped(key, value)) {
+                    data.insert(mapped.blocks);
+                }
                 Ok(())
             })?;
             newer = older;
@@ -287,11 +305,16 @@ impl<'d> Items<'d> {
 
     /// All blocks that these snapshots reach.
     pub(super) fn reach(&self, snapshots: &[Snapshot]) -> Result<BlockMap, Error> {
-        let (mut all, node_blocks) = (self.data(snapshots)?, self.volume.volume().node_blocks());
+        let mut all = self.data(snapshots)?;
+        let node_blocks = self.volume.volume().node_blocks();
         for snapshot in snapshots {
             let Tables { manifest, nodes } = self.tables(snapshot)?;
-            nodes.into_iter().for_each(|node| all.insert(Extent::new(node, node_blocks)));
-            manifest.runs.iter().for_each(|run| all.insert(run.extent()));
+            for node in nodes {
+                all.insert(Extent::new(node, node_blocks));
+            }
+            for run in &manifest.runs {
+                all.insert(run.extent());
+            }
         }
         Ok(all)
     }

@@ -1,5 +1,5 @@
 //! The requests of a replica, and the answers of its source. Each is the body of one frame, and
-//! begins with a byte for its kind.
+//! begins with a byte for its kind. `docs/internals/format/replicas.md` has the bytes.
 //!
 //! # Invariants
 //!
@@ -64,7 +64,9 @@ pub(super) fn digest(blocks: &[Block], scratch: &mut Vec<u8>) -> Digest {
     let mut digest = ZEROS;
     if !is_zero(blocks) {
         scratch.clear();
-        blocks.iter().for_each(|block| scratch.extend_from_slice(&block.0));
+        for block in blocks {
+            scratch.extend_from_slice(&block.0);
+        }
         digest.copy_from_slice(&blake3::hash(scratch).as_bytes()[..size_of::<Digest>()]);
     }
     digest
@@ -127,7 +129,9 @@ impl<'a> Request<'a> {
             (&LIST, rest) => U32::read_from_prefix(rest).ok().and_then(|(version, nonce)| {
                 Some(Request::List { version: version.get(), nonce: nonce.try_into().ok()? })
             }),
-            (&CREATE, rest) => U64::read_from_bytes(rest).ok().map(|it| Request::Create(it.get())),
+            (&CREATE, rest) => {
+                U64::read_from_bytes(rest).ok().map(|token| Request::Create(token.get()))
+            }
             (&DELETE, rest) => {
                 U32::read_from_bytes(rest).ok().map(|era| Request::Delete(Era(era.get())))
             }
@@ -138,7 +142,8 @@ impl<'a> Request<'a> {
             (&ADMIN, []) => Some(Request::Admin),
             (&COMPARE, rest) => <[Piece]>::ref_from_bytes(rest).ok().and_then(|pieces| {
                 let lengths = || pieces.iter().map(|piece| piece.extent().len());
-                let fits = lengths().all(|it| it > 0) && lengths().sum::<u64>() <= REQUEST_BLOCKS;
+                let fits =
+                    lengths().all(|length| length > 0) && lengths().sum::<u64>() <= REQUEST_BLOCKS;
                 fits.then_some(Request::Compare(pieces))
             }),
             _ => None,
@@ -186,24 +191,34 @@ pub(super) fn key_hash(volume: &Super) -> [u8; 16] {
 
 /// Whether two records are of one snapshot, wherever a repair has put its manifest.
 pub(super) fn has_same_origin(a: &Snapshot, b: &Snapshot) -> bool {
-    let origin = |it: &Snapshot| (it.era, it.spec.token, it.spec.time_s, it.spec.name);
+    let origin = |Snapshot { era, spec, .. }: &Snapshot| (*era, spec.token, spec.time_s, spec.name);
     origin(a) == origin(b)
 }
 
 /// Parses the records of ready snapshots, which ascend by era.
 pub(super) fn parse_snapshots(records: &[SnapshotRecord]) -> Option<Vec<Snapshot>> {
-    let all: Vec<_> = records.iter().map(|it| Snapshot::parse(it).ok()).collect::<Option<_>>()?;
-    let is_valid = all.len() <= SNAPSHOTS_MAX
-        && all.iter().all(|it| it.state == SnapshotState::Ready && it.manifest.height > 0)
-        && all.is_sorted_by(|a, b| a.era < b.era && a.end_ino() <= b.first_ino);
+    let mut all = Vec::new();
+    for record in records {
+        all.push(Snapshot::parse(record).ok()?);
+    }
+
+    let is_ready = |snapshot: &Snapshot| {
+        snapshot.state == SnapshotState::Ready && snapshot.manifest.height > 0
+    };
+    let ascends = |older: &Snapshot, newer: &Snapshot| {
+        older.era < newer.era && older.end_ino() <= newer.first_ino
+    };
+    let is_valid =
+        all.len() <= SNAPSHOTS_MAX && all.iter().all(is_ready) && all.is_sorted_by(ascends);
     is_valid.then_some(all)
 }
 
 impl Listing {
-    /// That of a volume with this root, which has these snapshots.
+    /// The listing of a volume with this root, which has these snapshots.
     #[must_use]
     pub fn of_volume(volume: &Super, root: &Root, mut snapshots: Vec<Snapshot>) -> Listing {
-        snapshots.retain(|it| it.state == SnapshotState::Ready);
+        snapshots.retain(|snapshot| snapshot.state == SnapshotState::Ready);
+
         let fields = root.fields();
         let counters = CountersRecord {
             round: root.term().round().into(),
@@ -254,19 +269,19 @@ impl Listing {
 
     /// The source's record of a snapshot, if it still has the same blocks.
     pub(super) fn find(&self, snapshot: &Snapshot) -> Option<Snapshot> {
-        let found = self.snapshots.iter().copied().find(|it| has_same_origin(it, snapshot));
+        let found = self.snapshots.iter().copied().find(|own| has_same_origin(own, snapshot));
         mutant!(ReplicaIgnoresMovedManifest => return found.map(|_| *snapshot));
-        found.filter(|it| it.manifest == snapshot.manifest)
+        found.filter(|own| own.manifest == snapshot.manifest)
     }
 
     /// The source's records of those of these snapshots that it still has.
     pub(super) fn remaining(&self, snapshots: &[Snapshot]) -> Vec<Snapshot> {
-        snapshots.iter().filter_map(|it| self.find(it)).collect()
+        snapshots.iter().filter_map(|snapshot| self.find(snapshot)).collect()
     }
 
     /// The snapshots that the source keeps under the replica's name.
     pub(super) fn named(&self) -> impl Iterator<Item = &Snapshot> {
-        self.snapshots.iter().filter(|it| !self.is_replica && it.spec.is_of_replica(&self.name))
+        self.snapshots.iter().filter(|own| !self.is_replica && own.spec.is_of_replica(&self.name))
     }
 
     fn emit(&self, body: &mut Vec<u8>) {
@@ -281,14 +296,18 @@ impl Listing {
             is_final: self.is_final.into(),
             name_bytes: self.name.len() as u8,
         };
+
         body.extend([&[LISTING], header.as_bytes(), self.name.as_bytes()].concat());
-        self.snapshots.iter().for_each(|it| body.extend(it.emit().as_bytes()));
+        for snapshot in &self.snapshots {
+            body.extend(snapshot.emit().as_bytes());
+        }
     }
 
     fn parse(bytes: &[u8]) -> Result<Listing, Error> {
         let (header, rest) = ListingHeader::ref_from_prefix(bytes).map_err(|_| INVALID)?;
         let (name, records) = rest.split_at_checked(header.name_bytes.into()).ok_or(INVALID)?;
-        let name = str::from_utf8(name).ok().filter(|it| is_replica_name(it)).ok_or(INVALID)?;
+        let name = str::from_utf8(name).ok().filter(|name| is_replica_name(name)).ok_or(INVALID)?;
+
         let mut block = Block::ZERO;
         block.0[..SUPER_BYTES].copy_from_slice(&header.volume);
         let volume = Unverified::new(&block).verify(SUPER_BLKNO, BLOCKS_MAX);
@@ -296,6 +315,7 @@ impl Listing {
         if !volume.is_writable() {
             return Err(crate::Error::ReadOnly.into());
         }
+
         let records = <[SnapshotRecord]>::ref_from_bytes(records).map_err(|_| INVALID)?;
         Ok(Listing {
             volume,
@@ -361,7 +381,9 @@ impl<'a> Answer<'a> {
 pub(super) fn emit_difference(bytes: &mut Vec<u8>, blocks: &[Block], unreadable: &[usize]) {
     bytes.push(1);
     bytes.extend((0..blocks.len()).map(|at| u8::from(unreadable.contains(&at))));
-    blocks.iter().for_each(|block| bytes.extend_from_slice(&block.0));
+    for block in blocks {
+        bytes.extend_from_slice(&block.0);
+    }
 }
 
 /// Takes the part of an answer for one piece. If that differs, fills `blocks`, and returns the
@@ -375,6 +397,7 @@ pub(super) fn take_piece(
         Some(1) => {}
         Some(_) | None => return Err(INVALID),
     }
+
     let marks = bytes.split_off(..blocks.len()).ok_or(INVALID)?;
     for block in blocks {
         block.0.copy_from_slice(bytes.split_off(..size_of::<Block>()).ok_or(INVALID)?);

@@ -1,7 +1,8 @@
 //! The transfer of snapshots' metadata, and its correction on a replica.
 //!
 //! A snapshot's bad blocks are never healed on the source, so they are healed on the way: a node
-//! from its mirror, and an item block from the parity block. Mirrors are not sent.
+//! from its mirror, and an item block from the parity block. Mirrors are not sent. See
+//! `docs/internals/storage/replicas.md`.
 //!
 //! # Invariants
 //!
@@ -45,11 +46,16 @@ pub(super) struct Fetcher<'d> {
 impl<'d> Fetcher<'d> {
     /// Begins without knowing any run.
     pub(super) fn new(replica: &Replica<'d>) -> Fetcher<'d> {
-        let (disk, volume) = (replica.disk.clone(), replica.volume);
-        Fetcher { disk, volume, runs: HashSet::new(), written: Vec::new(), guard: None }
+        Fetcher {
+            disk: replica.disk.clone(),
+            volume: replica.volume,
+            runs: HashSet::new(),
+            written: Vec::new(),
+            guard: None,
+        }
     }
 
-    /// The same, but it fails instead of changing a block of a listed snapshot.
+    /// Begins a pass that fails instead of changing a block of a listed snapshot.
     pub(super) fn guarded(replica: &Replica<'d>) -> Fetcher<'d> {
         Fetcher { guard: Some(Guard::new(replica)), ..Fetcher::new(replica) }
     }
@@ -67,23 +73,52 @@ impl<'d> Fetcher<'d> {
         snapshot: &Snapshot,
         on_progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), Error> {
-        let (volume, mut ahead) = (self.volume, BTreeMap::new());
-        let tables = walk(snapshot, &volume, Error::SourceCorrupt, &mut |place, walk| {
+        let tables = self.fetch_nodes(remote, snapshot)?;
+        self.fetch_runs(remote, &tables, on_progress)
+    }
+
+    /// Copies the nodes of a snapshot, and returns what they hold.
+    fn fetch_nodes(
+        &mut self,
+        remote: &mut Remote<'_>,
+        snapshot: &Snapshot,
+    ) -> Result<Tables, Error> {
+        let volume = self.volume;
+        let mut ahead = BTreeMap::new();
+        walk(snapshot, &volume, Error::SourceCorrupt, &mut |place, walk| {
+            // The next nodes are requested with this one, to save round trips.
             if !ahead.contains_key(&place.blkno()) {
-                let next = [place].into_iter().chain(walk.ahead().take(AHEAD_NODES));
-                let next = next.map(|it| Extent::new(it.blkno(), 1));
-                let next = next.filter(|it| it.is_inside(volume.blocks()));
-                let next = Vec::from_iter(next.filter(|it| !ahead.contains_key(&it.start())));
-                ahead.extend(self.theirs(remote, next)?);
+                let places = [place].into_iter().chain(walk.ahead().take(AHEAD_NODES));
+                let missing = places
+                    .map(|next| Extent::new(next.blkno(), 1))
+                    .filter(|node| node.is_inside(volume.blocks()))
+                    .filter(|node| !ahead.contains_key(&node.start()))
+                    .collect();
+                ahead.extend(self.theirs(remote, missing)?);
             }
-            let first = ahead.remove(&place.blkno()).and_then(|mut it| it.pop());
+
+            let first = ahead.remove(&place.blkno()).and_then(|mut blocks| blocks.pop());
             let node = self.their_node(remote, place, first)?;
             self.write(place.blkno(), &copies(&node, place.blkno(), &volume.volume()))?;
             Ok(node)
-        })?;
-        let runs = self.unknown(&tables);
-        let (total, mut done, mut lost) = (runs.iter().map(|it| it.blocks()).sum(), 0, None);
-        let (disk, mut entries) = (self.disk.clone(), runs.iter());
+        })
+    }
+
+    /// Copies the unknown runs of `tables`. A lost block fails the call only after the other runs.
+    fn fetch_runs(
+        &mut self,
+        remote: &mut Remote<'_>,
+        tables: &Tables,
+        on_progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(), Error> {
+        let volume = self.volume;
+        let runs = self.unknown(tables);
+        let total = runs.iter().map(|run| run.blocks()).sum();
+        let mut done = 0;
+        let mut lost = None;
+
+        let disk = self.disk.clone();
+        let mut entries = runs.iter();
         remote.compare(&disk, &mut runs.iter().map(ManifestEntry::extent), &mut |compared| {
             let entry = entries.next().expect("a run is one piece");
             let mut blocks =
@@ -111,7 +146,9 @@ impl<'d> Fetcher<'d> {
         snapshot: &Snapshot,
         fixes: bool,
     ) -> Result<u64, Error> {
-        let (all, volume, mut bad) = (self.volume, self.volume.volume(), 0);
+        let super_block = self.volume;
+        let volume = self.volume.volume();
+        let mut bad = 0;
         let mut correct = |this: &mut Self, start: BlockNo, mine: &[Block], good: &[Block]| {
             let pairs = (start.0..).zip(mine.iter().zip(good));
             for (blkno, (_, good)) in pairs.filter(|(_, (mine, good))| mine.0 != good.0) {
@@ -122,16 +159,20 @@ impl<'d> Fetcher<'d> {
             }
             Ok::<(), Error>(())
         };
-        let tables = walk(snapshot, &all, Error::Corrupt, &mut |place, _| {
+
+        // The source is asked for a node only if no copy of the replica verifies.
+        let tables = walk(snapshot, &super_block, Error::Corrupt, &mut |place, _| {
             let mine = self.disk.get(Extent::new(place.blkno(), volume.node_blocks()));
             let mut own = (place.blkno().0..).map(BlockNo).zip(&mine);
-            let node = match own.find(|(blkno, it)| is_node(place, it, &volume, *blkno)) {
+            let node = match own.find(|(blkno, copy)| is_node(place, copy, &volume, *blkno)) {
                 Some((_, node)) => Box::new(node.clone()),
                 None => self.their_node(remote, place, None)?,
             };
             correct(self, place.blkno(), &mine, &copies(&node, place.blkno(), &volume))?;
             Ok(node)
         })?;
+
+        // A bad run is put together from the good blocks of both sides, and then healed.
         for entry in self.unknown(&tables) {
             let is_good = |nth: usize, block: &Block| {
                 let (at, kind) = nth_block(&entry, nth as u64).expect("it is in the run");
@@ -177,9 +218,10 @@ impl<'d> Fetcher<'d> {
         extents: Vec<Extent>,
     ) -> Result<Vec<(BlockNo, Vec<Block>)>, Error> {
         let mut all = Vec::new();
-        remote.compare(&self.disk, &mut extents.into_iter(), &mut |it| {
-            let blocks = it.theirs.map_or_else(|| self.disk.get(it.extent), <[_]>::to_vec);
-            all.push((it.extent.start(), blocks));
+        remote.compare(&self.disk, &mut extents.into_iter(), &mut |compared| {
+            let blocks =
+                compared.theirs.map_or_else(|| self.disk.get(compared.extent), <[_]>::to_vec);
+            all.push((compared.extent.start(), blocks));
             Ok(())
         })?;
         Ok(all)
@@ -232,7 +274,8 @@ fn copies(node: &Block, first: BlockNo, volume: &Volume) -> Vec<Block> {
 fn heal(entry: &ManifestEntry, blocks: &mut [Block], volume: &Volume) -> Result<bool, BlockNo> {
     let index = |blkno: BlockNo| (blkno.0 - entry.extent().start().0) as usize;
     let read = |blkno| Ok(Box::new(blocks[index(blkno)].clone()));
-    let (mut reader, mut rebuilt) = (RunReader::new(*volume, entry), None);
+    let mut reader = RunReader::new(*volume, entry);
+    let mut rebuilt = None;
     while let Some((at, found)) = reader.next_block::<Infallible>(&read) {
         match found {
             ItemBlock::Intact(_) => {}
@@ -240,5 +283,8 @@ fn heal(entry: &ManifestEntry, blocks: &mut [Block], volume: &Volume) -> Result<
             ItemBlock::Lost(_) => return Err(at.blkno),
         }
     }
-    Ok(rebuilt.map(|(blkno, block)| blocks[index(blkno)] = *block).is_some())
+
+    let Some((blkno, block)) = rebuilt else { return Ok(false) };
+    blocks[index(blkno)] = *block;
+    Ok(true)
 }

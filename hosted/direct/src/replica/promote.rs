@@ -1,5 +1,8 @@
 //! The promotion of a replica to a volume: a repair whose live runs are those of the base.
 //!
+//! A replica has only the blocks of snapshots. A volume needs further trees, which a repair can
+//! derive from those. See `docs/internals/storage/replicas.md`.
+//!
 //! ```text
 //!   unlist, forget the progress | new trees | root | spare | super block | erase the state
 //! ```
@@ -43,14 +46,17 @@ pub struct Promotion {
     pub keep: usize,
 }
 
+/// Reads what the repair starts from: the new super block, and the snapshots that are kept.
 fn read(
     device: &mut dyn Device,
     promotion: &Promotion,
     options: &Options,
 ) -> Result<ReplicaState, Error> {
     let replica = Replica::open(device)?.ok_or(Error::NoState)?;
-    let (items, Replica { volume, state, .. }) = (replica.items(), replica);
+    let items = replica.items();
+    let Replica { volume, state, .. } = replica;
     state.base().ok_or(Error::NoState)?;
+
     let Promotion { voters, uuid, label, keep } = *promotion;
     // The reservations were those of the source's device.
     let switches = Some(0);
@@ -60,15 +66,19 @@ fn read(
     mutant!(PromotionReusesNumbers => let is_final = true);
 
     let is_whole = |at: &usize| items.tables(&state.listed[*at]).is_ok();
-    let candidates = (0..state.listed.len()).rev().filter(|_| keep < state.listed.len());
-    let oldest_kept = candidates.filter(is_whole).nth(keep.max(1) - 1);
+    let oldest_kept = if keep < state.listed.len() {
+        (0..state.listed.len()).rev().filter(is_whole).nth(keep.max(1) - 1)
+    } else {
+        None
+    };
     let (older, newest) = state.listed.split_at(oldest_kept.unwrap_or(0));
+    let held = older.iter().filter(|snapshot| state.is_held(snapshot));
 
     let mut admin = AdminState::default();
     SourceAdmin { schedule: admin.schedule, bad_data: admin.ranges } = state.admin();
     Ok(ReplicaState {
         volume: volume.map_err(|_| crate::Error::NoNumbers)?,
-        snapshots: older.iter().filter(|it| state.is_held(it)).chain(newest).copied().collect(),
+        snapshots: held.chain(newest).copied().collect(),
         counters: state.record.counters,
         is_final,
         admin,
@@ -99,20 +109,27 @@ pub fn promote(
 ) -> Result<Report, Error> {
     let replica = read(device, promotion, options)?;
     let mut request = Request { replica: Some(&replica), ..Request::new(options, Goal::Repair) };
+
     let mut unprepared = None;
     let mut confirm = |disk: &mut dyn Device, report: &Report, _| {
         let is_confirmed = confirm(report);
-        unprepared = is_confirmed.then(|| prepare(disk, &replica)).and_then(Result::err);
+        unprepared = if is_confirmed { prepare(disk, &replica).err() } else { None };
         if is_confirmed && unprepared.is_none() {
             Ok(Undo::Skip)
         } else {
             Err(crate::Error::Cancelled)
         }
     };
+
     let planned = with_retries(device, progress, |disk, meter| {
         plan_and_apply(disk, overlay, &mut request, &mut confirm, meter)
     });
-    let planned = unprepared.map_or(planned.map_err(Error::Device), Err)?;
+    // The repair knows a failed preparation only as a cancellation.
+    if let Some(error) = unprepared {
+        return Err(error);
+    }
+    let planned = planned.map_err(Error::Device)?;
+
     Disk::new(device).erase_state()?;
     let report = Report { avoided: request.unwritable.into_iter().collect(), ..planned.report };
     planned.still_bad.map_or(Ok(report), |blkno| Err(crate::Error::StillBad(blkno).into()))

@@ -1,6 +1,8 @@
 //! The rebase: the way back to a snapshot that the source has too, after a failover or a repair.
 //!
-//! Both write all manifests again, and may have reused the blocks of the old ones.
+//! Both write all manifests again, and may have reused the blocks of the old ones. So a rebase
+//! pairs the snapshots that both sides have, discards the others, and fetches the manifests that
+//! have moved. See `docs/internals/storage/replicas.md`.
 //!
 //! # Invariants
 //!
@@ -20,6 +22,7 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::mutant;
 
 impl Replica<'_> {
+    /// Keeps only the snapshots that the source has too, with the manifests that they have there.
     pub(super) fn rebase(
         &mut self,
         remote: &mut Remote<'_>,
@@ -27,16 +30,19 @@ impl Replica<'_> {
         (may_discard, accepts_bad_data): (bool, bool),
         host: &mut dyn Host,
     ) -> Result<(), Error> {
-        let theirs = |own: &Snapshot| source.snapshots.iter().find(|it| has_same_origin(it, own));
+        let theirs =
+            |own: &Snapshot| source.snapshots.iter().find(|other| has_same_origin(other, own));
         let listed = self.state.listed.clone();
         if listed.is_empty() {
             return Ok(());
         }
-        let newest = listed.iter().rposition(|it| theirs(it).is_some());
+
+        let newest = listed.iter().rposition(|own| theirs(own).is_some());
         let newest = newest.ok_or(Error::NothingCommon)?;
-        let (common, (older, newer)) = (&listed[newest], listed.split_at(newest + 1));
+        let common = &listed[newest];
+        let (older, newer) = listed.split_at(newest + 1);
         mutant!(RebaseDiscardsHeld => let older = &older[..0]);
-        let held = older.iter().filter(|it| theirs(it).is_none() && self.state.is_held(it));
+        let held = older.iter().filter(|own| theirs(own).is_none() && self.state.is_held(own));
         let may_discard = may_discard || self.state.record.may_discard != 0;
         mutant!(RebaseDiscardsUnasked => let may_discard = true);
 
@@ -59,7 +65,8 @@ impl Replica<'_> {
         if names.is_empty() && newer.is_empty() && !pairs.iter().any(|pair| is_moved(&pair)) {
             return Ok(());
         }
-        for gone in listed.iter().filter(|it| theirs(it).is_none()) {
+
+        for gone in listed.iter().filter(|own| theirs(own).is_none()) {
             host.warn(&format!(
                 "discarding the snapshot {:?}, which the source lacks",
                 gone.spec.name
@@ -69,6 +76,7 @@ impl Replica<'_> {
         self.state.set_pending(Vec::new());
         self.store()?;
         self.follow(source)?;
+
         let mut fetcher = Fetcher::guarded(self);
         for (own, theirs) in pairs.iter().filter(is_moved) {
             fetcher.know(&self.items().tables(own)?.manifest.runs);
@@ -77,13 +85,17 @@ impl Replica<'_> {
             })?;
         }
         fetcher.read_back()?;
+
+        // A manifest that has only moved has the same items.
         let items = self.items();
         for (own, theirs) in pairs.iter().filter(is_moved) {
             let both = [&items.tables(own)?.manifest, &items.tables(theirs)?.manifest];
             items.diff(both, |_, _| Err(Error::Diverged(own.spec.name)))?;
         }
+
         self.state.listed = pairs.iter().map(|(_, theirs)| *theirs).collect();
-        (self.state.record.source_key, self.state.record.may_discard) = (source.key, 0);
+        self.state.record.source_key = source.key;
+        self.state.record.may_discard = 0;
         self.store()
     }
 }

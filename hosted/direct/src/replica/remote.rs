@@ -1,5 +1,9 @@
 //! The replica's side of the protocol.
 //!
+//! The replica asks, and the source answers. A request for blocks has a digest of what the replica
+//! has there, so equal blocks are never sent, and any step can be repeated. The source may be far
+//! away, so many such requests are in flight. See `docs/internals/storage/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * Answers are taken in the order of their requests, and each must fit its request.
@@ -35,6 +39,7 @@ pub struct Remote<'p> {
     nonce: [u8; 16],
     /// The hash of the last request.
     last: Hash,
+    /// Whether the source speaks [`NEWEST_VERSION`], once it has been asked.
     is_recent: Option<bool>,
     request: Vec<u8>,
     answer: Vec<u8>,
@@ -151,17 +156,16 @@ impl<'p> Remote<'p> {
         extents: &mut dyn Iterator<Item = Extent>,
         visit: &mut Visit<'_>,
     ) -> Result<(), Error> {
-        let (mut left, mut in_flight) = (extents.flat_map(requests).peekable(), VecDeque::new());
+        let mut left = extents.flat_map(requests).peekable();
+        let mut in_flight = VecDeque::new();
         loop {
             if in_flight.len() < WINDOW && left.peek().is_some() {
-                let (mut pieces, mut room) = (Vec::new(), REQUEST_BLOCKS);
+                // Small extents share a request.
+                let mut pieces = Vec::new();
+                let mut room = REQUEST_BLOCKS;
                 while let Some(extent) = left.next_if(|extent| extent.len() <= room) {
                     room -= extent.len();
-                    let mine = &mut self.blocks[..extent.len() as usize];
-                    let read = disk.clone().read(extent.start(), mine);
-                    let digest =
-                        read.map_or(UNKNOWN, |()| message::digest(mine, &mut self.scratch));
-                    pieces.push(Piece::new(extent, digest));
+                    pieces.push(self.own_piece(disk, extent));
                 }
                 in_flight.push_back((self.send(&Request::Compare(&pieces))?, pieces));
             } else if let Some((hash, pieces)) = in_flight.pop_front() {
@@ -172,6 +176,17 @@ impl<'p> Remote<'p> {
         }
     }
 
+    /// Describes what the replica has in an extent. Its digest is unknown if the read fails.
+    fn own_piece(&mut self, disk: &Disk<'_>, extent: Extent) -> Piece {
+        let mine = &mut self.blocks[..extent.len() as usize];
+        let digest = match disk.clone().read(extent.start(), mine) {
+            Ok(()) => message::digest(mine, &mut self.scratch),
+            Err(_) => UNKNOWN,
+        };
+        Piece::new(extent, digest)
+    }
+
+    /// Receives the answer to the request with this hash, and visits each of its pieces.
     fn take_blocks(
         &mut self,
         hash: Hash,
@@ -181,12 +196,14 @@ impl<'p> Remote<'p> {
         let Answer::Blocks(mut bytes) = receive(self.pipe, hash, &mut self.answer)? else {
             return Err(UNEXPECTED);
         };
+
         for piece in pieces {
             let extent = piece.extent();
             let blocks = &mut self.blocks[..extent.len() as usize];
             let marks = message::take_piece(&mut bytes, blocks)?;
             let unreadable = marks.iter().flatten().map(|at| extent.start().plus(*at as u64));
-            let (unreadable, theirs) = (&Vec::from_iter(unreadable), marks.map(|_| &*blocks));
+            let unreadable = &Vec::from_iter(unreadable);
+            let theirs = marks.is_some().then_some(&*blocks);
             visit(Compared { extent, theirs, unreadable })?;
         }
         if bytes.is_empty() { Ok(()) } else { Err(UNEXPECTED) }

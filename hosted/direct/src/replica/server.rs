@@ -1,5 +1,9 @@
 //! The source's side of the protocol.
 //!
+//! The source's servers know nothing of replicas. So a separate process answers a replica: it reads
+//! blocks from the device, and has [`Served`] create and delete the snapshots that keep those from
+//! being reused. See `docs/internals/storage/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * It never writes the device, and changes only the snapshots that have its replica's name.
@@ -95,9 +99,10 @@ impl Server {
         let place = Place::RequestAfter(self.last);
         let Some(hash) = frame::read(input, place, &mut request)? else { return Ok(false) };
         self.last = hash;
+
         let answer = match Request::parse(&request)? {
             Request::List { version: VERSION | NEWEST_VERSION, .. } => {
-                self.list(served).map(|it| Answer::Listing(Box::new(it)))
+                self.list(served).map(|listing| Answer::Listing(Box::new(listing)))
             }
             Request::List { version, .. } => Err(format!(
                 "it speaks version {NEWEST_VERSION} of the protocol, not {version}; upgrade it"
@@ -112,6 +117,7 @@ impl Server {
             }
         };
         let answer = answer.unwrap_or_else(Answer::Refused);
+
         frame::seal(&mut self.answer, Place::AnswerTo(hash), |body| answer.emit(body));
         self.request = request;
         let written = output.write_all(&self.answer).and_then(|()| output.flush());
@@ -126,11 +132,12 @@ impl Server {
 
     /// Creates the snapshot unless it exists, and gives it a hold.
     fn create(&mut self, served: &mut dyn Served, token: u64) -> Result<(), String> {
-        let find = |all: &Listing| all.named().copied().find(|it| it.spec.token == token);
+        let find = |all: &Listing| all.named().copied().find(|own| own.spec.token == token);
         let listing = self.list(served)?;
         if listing.is_replica {
             return Ok(());
         }
+
         served.note_attempt(listing.named().next());
         if find(&listing).is_none() {
             if listing.named().count() >= OWN_SNAPSHOTS_MAX {
@@ -142,6 +149,7 @@ impl Server {
             }
             served.create(snapshot_name(&self.name, token).ok_or("the name is invalid")?, token)?;
         }
+
         let created = find(&self.list(served)?).ok_or("the new snapshot has been deleted")?;
         self.unconfirmed = Some(created);
         served.hold(&created)
@@ -164,7 +172,7 @@ impl Server {
 
     fn delete(&mut self, served: &mut dyn Served, era: Era) -> Result<(), String> {
         let listing = self.list(served)?;
-        let doomed = Vec::from_iter(listing.named().filter(|it| it.era == era));
+        let doomed = Vec::from_iter(listing.named().filter(|own| own.era == era));
         mutant!(ReplicaDeletesOthers =>
             let doomed = Vec::from_iter(listing.named().take(listing.named().count().max(1) - 1))
         );
@@ -183,6 +191,7 @@ impl Server {
             if !extent.is_inside(volume.blocks()) {
                 return Err(format!("block {} is outside the volume's data", extent.start()));
             }
+
             let blocks = &mut self.blocks[..extent.len() as usize];
             let unreadable = read_each(served.device()?, extent.start(), blocks);
             for ((at, block), blkno) in blocks.iter_mut().enumerate().zip(extent.start().0..) {
@@ -190,17 +199,20 @@ impl Server {
                     *block = Block::ZERO;
                 }
             }
-            let is_same = match piece.digest {
-                _ if !unreadable.is_empty() => false,
-                UNKNOWN => false,
-                ZEROS => message::is_zero(blocks),
-                digest => message::digest(blocks, &mut self.scratch) == digest,
-            };
-            match is_same {
-                true => self.differences.push(0),
-                false => message::emit_difference(&mut self.differences, blocks, &unreadable),
+
+            let is_same = unreadable.is_empty()
+                && match piece.digest {
+                    UNKNOWN => false,
+                    ZEROS => message::is_zero(blocks),
+                    digest => message::digest(blocks, &mut self.scratch) == digest,
+                };
+            if is_same {
+                self.differences.push(0);
+            } else {
+                message::emit_difference(&mut self.differences, blocks, &unreadable);
             }
         }
+
         // The errors of a device that is down say nothing about its blocks.
         served.device().map(drop)
     }

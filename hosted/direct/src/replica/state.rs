@@ -1,5 +1,8 @@
 //! The state of a replica, and its copies on the device.
 //!
+//! The *state* says which snapshots the replica has, and how far an update has come. Without it,
+//! nothing leads to the replica's blocks. `docs/internals/format/replicas.md` has the bytes.
+//!
 //! Two copies lie in the first MiB. A third is in the mirror ring, far from them, because tools
 //! that overwrite a device by mistake overwrite its start.
 //!
@@ -65,11 +68,10 @@ impl State {
 
     /// The state of a replica before its first update.
     pub(super) fn empty() -> State {
-        let (listed, pending) = (Vec::new(), Vec::new());
         State {
             record: ReplicaRecord::new_zeroed(),
-            listed,
-            pending,
+            listed: Vec::new(),
+            pending: Vec::new(),
             annex: Annex::default(),
             copy: 1,
             stored: Vec::new(),
@@ -103,7 +105,7 @@ impl State {
     /// Why the last update has failed, if it has.
     #[must_use]
     pub fn last_error(&self) -> Option<String> {
-        Some(text(&self.record.error)).filter(|it| !it.is_empty())
+        Some(text(&self.record.error)).filter(|error| !error.is_empty())
     }
 
     /// The name of the host that updates the replica.
@@ -137,9 +139,11 @@ impl State {
 
     /// Begins an update to these snapshots, or ends one.
     pub(super) fn set_pending(&mut self, pending: Vec<Snapshot>) {
-        (self.pending, self.record.update) = (pending, UpdateRecord::new_zeroed());
+        self.pending = pending;
+        self.record.update = UpdateRecord::new_zeroed();
     }
 
+    /// Reads the newest valid copy. A replica that has never stored one gets the empty state.
     pub(super) fn load(disk: &Disk<'_>, volume: &Super) -> Result<State, Error> {
         let read = |start| {
             let mut blocks = vec![Block::ZERO; STATE_BLOCKS as usize];
@@ -158,22 +162,24 @@ impl State {
 
     fn parse(bytes: &[u8], volume: &Volume, copy: usize) -> Option<State> {
         let (record, rest) = ReplicaRecord::read_from_prefix(bytes).ok()?;
-        let [listed, pending] = [record.listed, record.pending].map(|it| usize::from(it.get()));
+        let listed = usize::from(record.listed.get());
+        let pending = usize::from(record.pending.get());
         let (listed, rest) = <[SnapshotRecord]>::ref_from_prefix_with_elems(rest, listed).ok()?;
         let (pending, rest) = <[SnapshotRecord]>::ref_from_prefix_with_elems(rest, pending).ok()?;
+
         let crc = crc32c_seeded(volume.crc_seed, &bytes[CRC_BYTES..bytes.len() - rest.len()]);
         if (record.crc.get(), record.magic, record.fsid.get()) != (crc, STATE_MAGIC, volume.fsid) {
             return None;
         }
-        let (listed, pending) = (parse_snapshots(listed)?, parse_snapshots(pending)?);
+        let listed = parse_snapshots(listed)?;
+        let pending = parse_snapshots(pending)?;
 
-        let (annex, annex_len) = match record.annex_seq == record.seq.get() as u32 {
-            true => Annex::parse(rest, volume)?,
+        let (annex, annex_len) = if record.annex_seq == record.seq.get() as u32 {
+            Annex::parse(rest, volume)?
+        } else {
             // Version 0.5 has stored it. Only the listing of a snapshot sets the counters.
-            false => {
-                let known_era = Era(record.counters.era.get().try_into().unwrap_or(u32::MAX));
-                (Annex { known_era, ..Annex::default() }, 0)
-            }
+            let known_era = Era(record.counters.era.get().try_into().unwrap_or(u32::MAX));
+            (Annex { known_era, ..Annex::default() }, 0)
         };
         let stored = bytes[..bytes.len() - rest.len() + annex_len].to_vec();
         Some(State { record, listed, pending, annex, copy, stored })
@@ -199,13 +205,17 @@ impl State {
         }
 
         let record = &mut self.record;
-        (record.magic, record.fsid) = (STATE_MAGIC, volume.fsid.into());
+        record.magic = STATE_MAGIC;
+        record.fsid = volume.fsid.into();
         record.seq = record.seq.get().saturating_add(1).into();
         record.annex_seq = (record.seq.get() as u32).into();
         record.listed = (self.listed.len() as u16).into();
         record.pending = (self.pending.len() as u16).into();
+
         let mut bytes = record.as_bytes().to_vec();
-        self.listed.iter().chain(&self.pending).for_each(|it| bytes.extend(it.emit().as_bytes()));
+        for snapshot in self.listed.iter().chain(&self.pending) {
+            bytes.extend(snapshot.emit().as_bytes());
+        }
         let crc = crc32c_seeded(volume.crc_seed, &bytes[CRC_BYTES..]);
         bytes[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
         bytes.extend(self.annex.emit(volume));
@@ -217,10 +227,13 @@ impl State {
         if needs_flush {
             disk.sync()?;
         }
+
         let last = self.copy;
         for copy in [1 - last, last] {
             disk.put(STATE_BLKNOS[copy], &blocks)?;
-            if let Some(ring) = far.filter(|_| copy == last) {
+            if copy == last
+                && let Some(ring) = far
+            {
                 disk.put(ring.start(), &blocks)?;
             }
             disk.sync()?;

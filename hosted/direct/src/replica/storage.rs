@@ -1,5 +1,10 @@
 //! A replica on its device: how it is opened, created and made from a volume, and its fixed blocks.
 //!
+//! A replica has the layout of a volume, but no server may take it for one. So its super block has
+//! a *mark*. The *fixed blocks* are those that no snapshot reaches and that every replica has: the
+//! marker, the super block and its copies, the quorum blocks and the mirror ring.
+//! `docs/internals/format/replicas.md` has the bytes.
+//!
 //! # Invariants
 //!
 //! * The state's blocks are blank or valid before the super block gets the mark.
@@ -50,7 +55,9 @@ pub struct Replica<'d> {
 impl<'d> Replica<'d> {
     /// Reads the super block and the state. `None` if the device is no replica.
     pub fn open(device: &'d mut dyn Device) -> Result<Option<Replica<'d>>, Error> {
-        let (blocks, disk) = (device.blocks(), Disk::new(device));
+        let blocks = device.blocks();
+        let disk = Disk::new(device);
+
         let mut has_answered = false;
         let mut read = |at, own| {
             let block = read_one(&mut disk.clone(), at).map_err(|_| SuperError::NoVolume)?;
@@ -59,8 +66,9 @@ impl<'d> Replica<'d> {
         };
         let (volume, has_bad_super) = match read(SUPER_BLKNO, SUPER_BLKNO) {
             Err(SuperError::NoVolume | SuperError::Corrupt(_)) => {
+                // The device may be larger than the volume, whose size locates the spare.
                 let copy = read(SIZE_BLKNO, SUPER_BLKNO).ok().flatten();
-                let spare = spare_blkno(copy.map_or(blocks.max(1), |it| it.blocks()));
+                let spare = spare_blkno(copy.map_or(blocks.max(1), |copy| copy.blocks()));
                 (read(spare, spare).ok().flatten(), true)
             }
             found => (found.map_err(crate::Error::Super)?, false),
@@ -68,14 +76,17 @@ impl<'d> Replica<'d> {
         if !has_answered && blocks > SIZE_BLKNO.0 {
             return Err(Error::Unreadable);
         }
+
         let Some(volume) = volume else { return Ok(None) };
         if !volume.is_writable() {
             return Err(crate::Error::ReadOnly.into());
         }
+
         let label = |blkno| head::label(blkno, &disk.get(Extent::new(blkno, 1))[0].0);
         if let Some(what) = HEAD_BLKNOS.into_iter().find_map(label) {
             return Err(Error::Foreign(what));
         }
+
         let state = State::load(&disk, &volume)?;
         Ok(Some(Replica { disk, volume, state, has_bad_super }))
     }
@@ -86,11 +97,13 @@ impl<'d> Replica<'d> {
         source: &Listing,
         owner: &Owner,
     ) -> Result<Replica<'d>, Error> {
-        let (disk, volume) = (Disk::new(device), source.volume.with_key(owner.key));
+        let disk = Disk::new(device);
+        let volume = source.volume.with_key(owner.key);
         let mut replica = Replica { disk, volume, state: State::empty(), has_bad_super: false };
         replica.check_source(source)?;
         replica.check_name(source)?;
         replica.make_room(source)?;
+
         replica.disk.erase_state()?;
         replica.write_ring()?;
         replica.disk.replace(MARKER_BLKNO, &vec![Block::ZERO; HEAD_BLKNOS.len()])?;
@@ -108,12 +121,15 @@ impl<'d> Replica<'d> {
         owner: &Owner,
         may_discard: bool,
     ) -> Result<Replica<'d>, Error> {
-        let (disk, volume) = (Disk::new(device), own.volume.with_key(owner.key));
+        let disk = Disk::new(device);
+        let volume = own.volume.with_key(owner.key);
         let mut state = State::empty();
         state.listed.clone_from(&own.snapshots);
-        let record = &mut state.record;
-        (record.source_key, record.counters) = (own.key, own.counters);
-        (record.is_final, record.may_discard) = (1, may_discard.into());
+        state.record.source_key = own.key;
+        state.record.counters = own.counters;
+        state.record.is_final = 1;
+        state.record.may_discard = may_discard.into();
+
         let mut replica = Replica { disk, volume, state, has_bad_super: false };
         replica.state.base().ok_or(Error::NoState)?;
         replica.set_owner(owner);
@@ -167,12 +183,17 @@ impl<'d> Replica<'d> {
     /// A root for a mount without a server, whose manifest is that of the base.
     #[must_use]
     pub fn root(&self) -> Option<Root> {
-        let (base, counters) = (self.state.base()?, &self.state.record.counters);
+        let base = self.state.base()?;
+        let counters = &self.state.record.counters;
         let mut fields = RootBlock::empty();
-        (fields.manifest, fields.era, fields.horizon) =
-            (base.manifest, base.era.0.into(), base.era.0.into());
-        (fields.next_ino, fields.next_seq) = (counters.next_ino, counters.next_seq);
-        let (volume, mut block) = (self.volume.volume(), Block::ZERO);
+        fields.manifest = base.manifest;
+        fields.era = base.era.0.into();
+        fields.horizon = base.era.0.into();
+        fields.next_ino = counters.next_ino;
+        fields.next_seq = counters.next_seq;
+
+        let volume = self.volume.volume();
+        let mut block = Block::ZERO;
         let blkno = Root::seal(&fields, &volume, CommitNo(counters.commit.get()), &mut block);
         Root::open(&block, &volume, blkno, self.volume.blocks()).ok()
     }
@@ -205,7 +226,11 @@ impl<'d> Replica<'d> {
         discard: &mut dyn FnMut(Extent) -> Result<(), E>,
     ) -> Result<Result<(), E>, Error> {
         let mut kept = self.items().reach(&self.state.listed)?;
-        self.volume.mirror_ring().into_iter().for_each(|ring| kept.insert(ring));
+        if let Some(ring) = self.volume.mirror_ring() {
+            kept.insert(ring);
+        }
+
+        // The blocks that an update has fetched are discarded too, so its progress ends first.
         let pending = self.state.pending.clone();
         let update = self.state.record.update;
         self.state.set_pending(pending);
@@ -223,7 +248,8 @@ impl<'d> Replica<'d> {
 
     /// The listed files with bad data, each in the newest snapshot that has it.
     pub fn bad_files(&self) -> Result<Files, Error> {
-        let (entries, mut files) = (self.state.annex.bad_data(), Files::default());
+        let entries = self.state.annex.bad_data();
+        let mut files = Files::default();
         for (entry, snapshot) in self.items().locate(entries.all(), &self.state.listed)? {
             files.add(&snapshot, entry.ino);
         }
@@ -249,10 +275,8 @@ impl<'d> Replica<'d> {
     /// Fails unless the device has the source's size, or can be given it.
     pub(super) fn make_room(&mut self, source: &Listing) -> Result<(), Error> {
         let blocks = source.volume.blocks();
-        match self.disk.blocks() >= blocks || self.disk.grow(blocks).is_ok() {
-            true => Ok(()),
-            false => Err(Error::TooSmall(blocks)),
-        }
+        let has_room = self.disk.blocks() >= blocks || self.disk.grow(blocks).is_ok();
+        if has_room { Ok(()) } else { Err(Error::TooSmall(blocks)) }
     }
 
     /// Takes over the source's super block. The source must have all listed snapshots.
@@ -267,6 +291,7 @@ impl<'d> Replica<'d> {
         self.write_super(spare_blkno(self.volume.blocks()))?;
         self.write_super(SUPER_BLKNO)?;
         self.has_bad_super = false;
+
         let mut blocks = vec![Block::ZERO; FIRST_BLKNO.0 as usize];
         marker::emit(&mut blocks[MARKER_BLKNO.0 as usize]);
         self.volume.seal_replica(&mut blocks[SUPER_BLKNO.0 as usize], SUPER_BLKNO);
@@ -275,6 +300,7 @@ impl<'d> Replica<'d> {
             let block = &mut blocks[slot.blkno(QUORUM_BLKNO).0 as usize];
             quorum::emit_blank(block, &self.volume.volume(), QUORUM_BLKNO, slot);
         }
+
         self.disk.replace(BlockNo(0), &blocks[..STATE_BLKNOS[0].0 as usize])?;
         self.disk.replace(SIZE_BLKNO, &blocks[SIZE_BLKNO.0 as usize..])?;
         self.write_ring()

@@ -1,5 +1,10 @@
 //! The updates of one run: the checks of the source, and the choice of the snapshots.
 //!
+//! A run may find an interrupted update, or a source that is not the one it has followed. So it
+//! checks the source, completes that update, and only then makes a new one. It has the source
+//! create a snapshot for that, and recognizes it by a *token* of its own choice. See
+//! `docs/internals/storage/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * The pending snapshots and the listed ones were all ready at one instant.
@@ -24,6 +29,7 @@ use outrider_core::format::layout::spare_blkno;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::mutant;
 
+/// The ID of the replica for which a snapshot was created.
 fn id_of(snapshot: &Snapshot) -> u32 {
     (snapshot.spec.token >> 32) as u32
 }
@@ -74,6 +80,7 @@ impl Replica<'_> {
         self.store()
     }
 
+    /// Completes an interrupted update if that is possible, and then makes a new one.
     fn update(
         &mut self,
         remote: &mut Remote<'_>,
@@ -98,6 +105,7 @@ impl Replica<'_> {
             }
             self.state.pending = source.remaining(&self.state.pending);
             self.store()?;
+
             let resumed = Update::new(self, remote, options, host).run(&mut synced);
             mutant!(ReplicaKeepsBadPending => resumed.clone()?);
             match resumed {
@@ -106,6 +114,7 @@ impl Replica<'_> {
             }
             source = self.list(remote)?;
         }
+
         self.choose(remote, source, discards, host)?;
         Update::new(self, remote, options, host).run(&mut synced)?;
         Ok(synced)
@@ -128,8 +137,10 @@ impl Replica<'_> {
             self.volume = source.volume.with_key(self.volume.fields().cluster_key);
         }
         self.check_source(source)?;
-        let is_listed = |it: &&Snapshot| {
-            self.state.listed.iter().any(|own| (own.era, own.spec.token) == (it.era, it.spec.token))
+
+        let is_listed = |theirs: &&Snapshot| {
+            let identity = (theirs.era, theirs.spec.token);
+            self.state.listed.iter().any(|own| (own.era, own.spec.token) == identity)
         };
         // After a failover or a restore, this replica takes the place of the one that had the name.
         if let Some(own) = source.named().filter(is_listed).last() {
@@ -138,11 +149,13 @@ impl Replica<'_> {
         if self.state.record.id.get() == 0 {
             self.state.record.id = host.random().max(1).into();
         }
+
         if start == Start::Continue {
             self.check_key(source)?;
         }
         self.check_name(source)?;
         self.make_room(source)?;
+
         match start {
             Start::Again if self.state.base().is_some() => return Ok(()),
             Start::Continue | Start::Again => {}
@@ -150,7 +163,8 @@ impl Replica<'_> {
                 self.rebase(remote, source, (may_discard, options.accepts_bad_data), host)?;
             }
         }
-        (self.state.record.source_key, self.state.record.may_discard) = (source.key, 0);
+        self.state.record.source_key = source.key;
+        self.state.record.may_discard = 0;
         Ok(())
     }
 
@@ -161,7 +175,8 @@ impl Replica<'_> {
         remote: &mut Remote<'_>,
         source: &Listing,
     ) -> Result<(), Error> {
-        let (items, base) = (self.items(), self.state.base().ok_or(Error::NoState)?);
+        let items = self.items();
+        let base = self.state.base().ok_or(Error::NoState)?;
         let unchecked = match unchecked_data(&items, base, self.volume.blocks()) {
             // Such a state is what a new start is for.
             Err(Error::Corrupt(_)) => return Ok(()),
@@ -176,15 +191,14 @@ impl Replica<'_> {
             Ok(())
         })?;
 
-        match items.files(base, &unreadable)? {
-            files if files.is_empty() => Ok(()),
-            files => Err(Error::BadData(files)),
-        }
+        let files = items.files(base, &unreadable)?;
+        if files.is_empty() { Ok(()) } else { Err(Error::BadData(files)) }
     }
 
     /// Fails unless the source is the replica's volume, or a copy of it, in working order.
     pub(super) fn check_source(&self, source: &Listing) -> Result<(), Error> {
-        let (own, theirs) = (&self.volume, &source.volume);
+        let own = &self.volume;
+        let theirs = &source.volume;
         if (own.fsid(), own.fields().uuid) != (theirs.fsid(), theirs.fields().uuid) {
             return Err(Error::OtherVolume);
         }
@@ -197,21 +211,28 @@ impl Replica<'_> {
         if theirs.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
+    /// Fails if the replica has followed a source with another cluster key, such as a tuned copy.
     pub(super) fn check_key(&self, source: &Listing) -> Result<(), Error> {
         mutant!(ReplicaTrustsAnyKey => return Ok(()));
         let is_known = [[0; 16], source.key].contains(&self.state.record.source_key);
         if is_known { Ok(()) } else { Err(Error::OtherKey) }
     }
 
+    /// Fails if the source keeps a snapshot for another replica with the same name.
     pub(super) fn check_name(&self, source: &Listing) -> Result<(), Error> {
-        let foreign = source.named().find(|it| id_of(it) != self.state.record.id.get());
-        foreign.map_or(Ok(()), |it| Err(Error::NameInUse(it.spec.name)))
+        let id = self.state.record.id.get();
+        match source.named().find(|snapshot| id_of(snapshot) != id) {
+            Some(foreign) => Err(Error::NameInUse(foreign.spec.name)),
+            None => Ok(()),
+        }
     }
 
     /// A later listing of the source that has been accepted.
     pub(super) fn list(&self, remote: &mut Remote<'_>) -> Result<Listing, Error> {
         let source = remote.list()?;
-        self.check_source(&source).and_then(|()| self.check_key(&source)).map(|()| source)
+        self.check_source(&source)?;
+        self.check_key(&source)?;
+        Ok(source)
     }
 
     fn check_base(&self, source: &Listing) -> Result<(), Error> {
@@ -228,9 +249,8 @@ impl Replica<'_> {
         discards: bool,
         host: &mut dyn Host,
     ) -> Result<(), Error> {
-        let check_base = |it: &Self, source: &Listing| match discards {
-            true => Ok(()),
-            false => it.check_base(source),
+        let check_base = |replica: &Self, source: &Listing| {
+            if discards { Ok(()) } else { replica.check_base(source) }
         };
         if let Err(error) = check_base(self, &source) {
             remote.tell(&Request::MissBase).unwrap_or_else(|why| {
@@ -238,9 +258,11 @@ impl Replica<'_> {
             });
             return Err(error);
         }
+
         self.state.set_pending(Vec::new());
         self.store()?;
         self.state.record.source_key = source.key;
+
         let token = u64::from(self.state.record.id.get()) << 32 | u64::from(host.random());
         if !source.is_replica {
             self.delete_older(remote, &source, host)?;
@@ -248,19 +270,25 @@ impl Replica<'_> {
             source = self.list(remote)?;
             check_base(self, &source)?;
         }
-        let is_goal = |it: &&Snapshot| source.is_replica || it.spec.token == token;
+
+        // A source that is not in use has created none, so its newest snapshot is the goal.
+        let is_goal = |snapshot: &&Snapshot| source.is_replica || snapshot.spec.token == token;
         let goal = source.snapshots.iter().rfind(is_goal).ok_or(Error::Deleted)?;
-        if let Some(base) = self.state.base().filter(|_| discards) {
+        if discards && let Some(base) = self.state.base() {
             host.warn(&format!("discarding the replica's snapshots up to {:?}", base.spec.name));
             self.state.listed.clear();
             self.state.record.may_discard = 0;
         }
-        let base = self.state.base().map(|it| it.era);
-        let is_wanted = |it: &&Snapshot| {
-            base < Some(it.era)
-                && (it.era == goal.era || it.era < goal.era && it.spec.replica().is_none())
+
+        let base_era = self.state.base().map(|base| base.era);
+        let is_wanted = |snapshot: &&Snapshot| {
+            let is_ordinary = snapshot.spec.replica().is_none();
+            base_era < Some(snapshot.era)
+                && (snapshot.era == goal.era || snapshot.era < goal.era && is_ordinary)
         };
         self.state.set_pending(source.snapshots.iter().filter(is_wanted).copied().collect());
+
+        // The blocks of the snapshots that the source has deleted may now be overwritten.
         let listed = source.remaining(&self.state.listed);
         mutant!(ReplicaKeepsExpired => let listed = self.state.listed.clone());
         self.state.listed = listed;
@@ -275,8 +303,10 @@ impl Replica<'_> {
         source: &Listing,
         host: &mut dyn Host,
     ) -> Result<(), Error> {
-        let own = source.named().filter(|it| id_of(it) == self.state.record.id.get());
-        for old in own.filter(|it| self.state.base().is_none_or(|base| base.era != it.era)) {
+        let id = self.state.record.id.get();
+        let base_era = self.state.base().map(|base| base.era);
+        let is_old = |snapshot: &&Snapshot| id_of(snapshot) == id && base_era != Some(snapshot.era);
+        for old in source.named().filter(is_old) {
             match remote.delete(old.era) {
                 Err(Error::Refused(why)) => {
                     host.warn(&format!("the source keeps the snapshot {:?}: {why}", old.spec.name));

@@ -1,5 +1,11 @@
 //! One update of a replica, from its base to the pending snapshots.
 //!
+//! The *base* is the newest complete snapshot of the replica, and the *pending* snapshots are those
+//! that it is to get. The newest of them is the *goal*. Consecutive snapshots share most blocks, so
+//! an update fetches only its *plan*: the blocks that a pending snapshot adds. It can be
+//! interrupted anywhere, and so it stores its progress. `docs/internals/storage/replicas.md` has
+//! the reasons.
+//!
 //! ```text
 //!   metadata --> plan --> file data --> checksums --> data without checksums --> list
 //!   fetched      by diffs  fetched      verified      compared again
@@ -18,7 +24,7 @@ use super::checksums::{Batch, Checksums};
 use super::error::{Error, Files};
 use super::host::Host;
 use super::items::{Blocks, Mapped, extent, range};
-use super::message::Request;
+use super::message::{Listing, Request};
 use super::metadata::Fetcher;
 use super::options::{SyncOptions, Synced};
 use super::remote::Remote;
@@ -60,6 +66,22 @@ impl Changes {
     fn len(&self) -> usize {
         self.added.len() + self.removed.len() + self.units.len()
     }
+
+    /// Adds the units whose checksums are new or different in the checksum item `index`. `values`
+    /// has the item before and after.
+    fn add_units(&mut self, index: u64, values: [Option<&[u8]>; 2]) {
+        let [old, new] = values.map(|value| {
+            let item = value.and_then(|value| ChecksumItem::parse(value).ok());
+            item.unwrap_or(ChecksumItem::EMPTY)
+        });
+
+        let is_changed = |unit: &u64| new.get(*unit).is_some_and(|sum| old.get(*unit) != Some(sum));
+        let units = index * ITEM_UNITS..(index + 1) * ITEM_UNITS;
+        let changed = Vec::from_iter(units.filter(is_changed));
+        for adjacent in changed.chunk_by(|unit, next| unit + 1 == *next) {
+            self.units.insert(adjacent[0]..adjacent[0] + adjacent.len() as u64);
+        }
+    }
 }
 
 pub(super) struct Update<'a, 'd, 'p> {
@@ -75,8 +97,9 @@ pub(super) struct Update<'a, 'd, 'p> {
     stored_s: i64,
     /// The bad data that has been accepted. No progress is stored after it, so that it is reported.
     accepted: Files,
-    /// Its blocks that fail their checksums, and those that the source cannot read.
+    /// The accepted blocks that fail their checksums.
     corrupt: Blocks,
+    /// The blocks that the source cannot read, once a file with such blocks is accepted.
     unreadable: Blocks,
     /// The bad data of the newest pending snapshot, unless it is accepted.
     refused: Files,
@@ -108,15 +131,18 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         }
     }
 
+    /// Copies and lists the pending snapshots, and adds what is to be reported to `synced`.
     pub(super) fn run(mut self, synced: &mut Synced) -> Result<(), Error> {
         let goal = self.replica.state.pending.last().copied();
         let result = self.copy().and_then(|()| self.list(goal.as_ref(), synced));
+
         if let Err(Error::Deleted | Error::BadData(_) | Error::SourceCorrupt(_)) = result {
             mutant!(ReplicaKeepsBadPending => return result);
             // The blocks of a deleted snapshot look corrupt.
             let source = self.replica.list(self.remote)?;
             self.replica.state.set_pending(Vec::new());
             self.replica.store()?;
+
             if goal.is_some_and(|goal| source.find(&goal).is_none()) {
                 return Err(Error::Deleted);
             }
@@ -129,6 +155,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         mutant!(ReplicaDeletesBaseEarly => {
             self.replica.state.base().map_or(Ok(()), |base| self.remote.delete(base.era))?;
         });
+
         self.writer.listed_bad = self.remote.bad_blocks()?;
         self.fetch_metadata()?;
         self.plan()?;
@@ -137,10 +164,8 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         self.compare_again()?;
 
         // Both steps have run, so that the refusal names all files that an option would accept.
-        match std::mem::take(&mut self.refused) {
-            refused if refused.is_empty() => Ok(()),
-            refused => Err(Error::BadData(refused)),
-        }
+        let refused = std::mem::take(&mut self.refused);
+        if refused.is_empty() { Ok(()) } else { Err(Error::BadData(refused)) }
     }
 
     /// Refuses these files of the newest pending snapshot, and skips any other snapshot.
@@ -160,13 +185,14 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         if self.replica.list(self.remote)?.find(snapshot).is_some() {
             self.host.warn(&format!("skipping the snapshot {:?}: {error}", snapshot.spec.name));
         }
-        self.replica.state.pending.retain(|it| it != snapshot);
+        self.replica.state.pending.retain(|pending| pending != snapshot);
         self.replica.store()
     }
 
     fn fetch_metadata(&mut self) -> Result<(), Error> {
         let mut fetcher = Fetcher::new(self.replica);
         fetcher.know(&self.replica.items().manifest(self.replica.state.base())?.runs);
+
         for snapshot in self.replica.state.pending.clone() {
             let fetched = fetcher.fetch(self.remote, &snapshot, &mut |done, total| {
                 self.host.on_progress(Progress { phase: Phase::FetchMetadata, done, total });
@@ -185,40 +211,41 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         both: [&Manifest; 2],
         visit: &mut dyn FnMut(&mut Self, &Changes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (items, mut file) = (self.replica.items(), Changes::default());
+        let items = self.replica.items();
+        let mut file = Changes::default();
         items.diff(both, |key, values| {
             if file.ino.0 != key.first || file.len() >= CHANGES_MAX {
-                let done = std::mem::replace(
-                    &mut file,
-                    Changes { ino: Ino(key.first), ..Changes::default() },
-                );
+                let next = Changes { ino: Ino(key.first), ..Changes::default() };
+                let done = std::mem::replace(&mut file, next);
                 if done.len() > 0 {
                     visit(self, &done)?;
                 }
             }
+
             let [old, new] = values.map(|value| items.mapped(key, value?));
-            file.removed.extend(old.map(|it| range(it.blocks)));
-            file.added.extend(new);
+            if let Some(old) = old {
+                file.removed.insert(range(old.blocks));
+            }
+            if let Some(new) = new {
+                file.added.push(new);
+            }
             if let Ok(ItemKey::Checksums { index, .. }) = ItemKey::parse(key) {
-                let parse = |value| ChecksumItem::parse(value).ok();
-                let [old, new] = values.map(|it| it.and_then(parse).unwrap_or(ChecksumItem::EMPTY));
-                let units =
-                    Vec::from_iter((index * ITEM_UNITS..(index + 1) * ITEM_UNITS).filter(|unit| {
-                        new.get(*unit).is_some_and(|it| old.get(*unit) != Some(it))
-                    }));
-                let ranges = units.chunk_by(|a, b| a + 1 == *b);
-                file.units.extend(ranges.map(|it| it[0]..it[0] + it.len() as u64));
+                file.add_units(index, values);
             }
             Ok(())
         })?;
+
         if file.len() > 0 { visit(self, &file) } else { Ok(()) }
     }
 
+    /// Plans the blocks of each new extent, less those that the same file had before.
     fn plan(&mut self) -> Result<(), Error> {
-        let (items, pending) = (self.replica.items(), self.replica.state.pending.clone());
+        let items = self.replica.items();
+        let pending = self.replica.state.pending.clone();
         let known_era = self.replica.state.annex.known_era;
         let mut older = items.manifest(self.replica.state.base())?;
         self.begin(Phase::Plan, pending.len() as u64);
+
         for snapshot in &pending {
             let newer = items.manifest(Some(snapshot))?;
             self.each_file([&older, &newer], &mut |this, file| {
@@ -243,21 +270,25 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
     /// The rest of the volume from a stored cursor on, and the planned blocks in it.
     fn rest(&self, cursor: U64) -> (Extent, u64) {
         let area = self.replica.area();
-        let rest =
-            Extent::between(BlockNo(cursor.get()).clamp(area.start(), area.end()), area.end());
-        (rest, self.plan.set_extents(rest).map(|it| it.len()).sum())
+        let start = BlockNo(cursor.get()).clamp(area.start(), area.end());
+        let rest = Extent::between(start, area.end());
+        let planned = self.plan.set_extents(rest).map(|part| part.len()).sum();
+        (rest, planned)
     }
 
+    /// Fetches the plan in the order of addresses, from the stored cursor on.
     fn fetch_data(&mut self) -> Result<(), Error> {
         let (rest, total) = self.rest(self.replica.state.record.update.fetched);
         self.begin(Phase::FetchData, total);
         self.replica.state.record.update.blocks_left = total.into();
         self.replica.store()?;
+
         let Update { replica, remote, host, writer, plan, meter, stored_s, .. } = self;
         remote.compare(&replica.disk.clone(), &mut plan.set_extents(rest), &mut |compared| {
             writer.write(replica, &compared, None)?;
             meter.done += compared.extent.len();
             host.on_progress(*meter);
+
             let update = &mut replica.state.record.update;
             update.blocks_left = (total - meter.done).into();
             // The blocks that are kept must be reported, also after an interruption.
@@ -266,25 +297,30 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
             checkpoint(replica, *host, stored_s)
         })?;
+
         writer.decide(replica, &mut Blocks::new())?;
         self.replica.store()
     }
 
+    /// Verifies the checksums of each pending snapshot, and accepts or refuses its bad data.
     fn check_all(&mut self) -> Result<(), Error> {
         mutant!(ReplicaSkipsChecksums => return Ok(()));
         self.begin(Phase::Checksums, self.rest(U64::ZERO).1);
         let items = self.replica.items();
         let mut older = items.manifest(self.replica.state.base())?;
+
         for snapshot in self.replica.state.pending.clone() {
             let newer = items.manifest(Some(&snapshot))?;
-            match self.check(&snapshot, [&older, &newer])? {
-                (bad, _) if bad.is_empty() => older = newer,
-                (bad, blocks) if self.options.accepts_bad_data => {
-                    self.accepted.append(&bad);
-                    self.corrupt.extend(blocks.iter().cloned());
-                    older = newer;
-                }
-                (bad, _) => self.refuse(&snapshot, bad)?,
+            let (bad, blocks) = self.check(&snapshot, [&older, &newer])?;
+            if bad.is_empty() {
+                older = newer;
+            } else if self.options.accepts_bad_data {
+                self.accepted.append(&bad);
+                self.corrupt.extend(blocks.iter().cloned());
+                older = newer;
+            } else {
+                // `older` stays, so that the next snapshot is checked for these changes too.
+                self.refuse(&snapshot, bad)?;
             }
         }
         Ok(())
@@ -297,25 +333,37 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         snapshot: &Snapshot,
         both: [&Manifest; 2],
     ) -> Result<(Files, Blocks), Error> {
-        let (items, update) = (self.replica.items(), self.replica.state.record.update);
+        let items = self.replica.items();
+        let update = self.replica.state.record.update;
         let checked = (update.checked_era.get(), update.checked_ino.get());
         let mut checksums = Checksums::new(&items, both[1]);
-        let (mut batch, mut bad) = (Batch::default(), (Files::default(), Blocks::new()));
+        let mut batch = Batch::default();
+        let mut bad = (Files::default(), Blocks::new());
+
         self.each_file(both, &mut |this, changes| {
             let Some(file) = checksums.file(changes.ino)? else { return Ok(()) };
+
             // A new clone has new checksums too, but its blocks need no second verification.
             let mut units = changes.units.clone();
-            changes.added.iter().for_each(|added| units.remove(file.units(&added.positions())));
             for added in &changes.added {
-                let planned = this.plan.set_extents(added.blocks);
-                units.extend(planned.map(|it| file.units(&added.within(&range(it)).positions())));
+                units.remove(file.units(&added.positions()));
             }
+            for added in &changes.added {
+                for planned in this.plan.set_extents(added.blocks) {
+                    units.insert(file.units(&added.within(&range(planned)).positions()));
+                }
+            }
+
             for mut units in units {
                 while !units.is_empty() {
                     let before = batch.len();
                     checksums.add(file, &mut units, &mut batch)?;
-                    batch.blocks_from(before).for_each(|block| this.plan.remove(block));
+                    for block in batch.blocks_from(before) {
+                        this.plan.remove(block);
+                    }
+
                     if (snapshot.era.0.into(), changes.ino.0) < checked {
+                        // An earlier run has verified this file.
                         this.advance(std::mem::take(&mut batch).len() as u64);
                     } else if batch.is_full() {
                         this.verify(snapshot, changes.ino, std::mem::take(&mut batch), &mut bad)?;
@@ -324,6 +372,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
             Ok(())
         })?;
+
         self.verify(snapshot, Ino(u64::MAX), batch, &mut bad)?;
         Ok(bad)
     }
@@ -341,16 +390,21 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         let mut read = |start, blocks: &mut [_]| drop(read_each(&mut disk.clone(), start, blocks));
         self.advance(batch.len() as u64);
         batch.verify(&mut read);
+
         for round in 1..=COPIES_MAX {
-            let (failed, mut copied) =
-                (Blocks::from_iter(batch.blocks_from(0).map(range)), Blocks::new());
+            let failed = Blocks::from_iter(batch.blocks_from(0).map(range));
             // They may not have been planned.
-            failed.iter().for_each(|blocks| self.writer.old.insert(extent(blocks)));
-            self.remote.compare(&disk, &mut failed.iter().map(extent), &mut |it| {
-                self.writer.write(self.replica, &it, Some(&mut copied))
+            for blocks in failed.iter() {
+                self.writer.old.insert(extent(blocks));
+            }
+
+            let mut copied = Blocks::new();
+            self.remote.compare(&disk, &mut failed.iter().map(extent), &mut |compared| {
+                self.writer.write(self.replica, &compared, Some(&mut copied))
             })?;
             self.writer.decide(self.replica, &mut copied)?;
             let Some(first) = copied.first() else { break };
+
             disk.sync()?;
             batch.verify(&mut read);
             if round == COPIES_MAX
@@ -360,16 +414,23 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
                 return Err(Error::Unstable(BlockNo(first.start)));
             }
         }
-        batch.inos().for_each(|ino| files.add(snapshot, ino));
+
+        // What is left in the batch is bad. It returns to the plan, to be compared again.
+        for ino in batch.inos() {
+            files.add(snapshot, ino);
+        }
         for block in batch.blocks_from(0) {
             self.plan.insert(block);
             blocks.insert(range(block));
         }
+
+        // The cursor passes nothing that a later run would have to report.
         let update = &mut self.replica.state.record.update;
         let stored = (update.checked_era.get(), update.checked_ino.get());
         if files.is_empty() && self.accepted.is_empty() && self.writer.is_settled() {
             let (era, ino) = stored.max((snapshot.era.0.into(), next.0));
-            (update.checked_era, update.checked_ino) = (era.into(), ino.into());
+            update.checked_era = era.into();
+            update.checked_ino = ino.into();
         }
         checkpoint(self.replica, self.host, &mut self.stored_s)
     }
@@ -380,19 +441,24 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         mutant!(ReplicaSkipsReadBack => return Ok(()));
         let (rest, total) = self.rest(self.replica.state.record.update.compared);
         self.begin(Phase::CompareSource, total);
-        let (mut unreadable, mut copied) = (Blocks::new(), Blocks::new());
+
+        let mut unreadable = Blocks::new();
+        let mut copied = Blocks::new();
         let Update { replica, remote, host, writer, plan, meter, stored_s, .. } = self;
         let disk = replica.disk.clone();
         for round in 0..COPIES_MAX {
+            // The first round compares the plan, and each later one what the last has copied.
             let again = std::mem::take(&mut copied);
-            let first = plan.set_extents(rest).take(if round == 0 { usize::MAX } else { 0 });
-            remote.compare(&disk, &mut first.chain(again.iter().map(extent)), &mut |it| {
-                writer.write(replica, &it, Some(&mut copied))?;
-                unreadable.extend(it.unreadable.iter().map(|blkno| blkno.0..blkno.0 + 1));
-                meter.done = total.min(meter.done + it.extent.len());
+            let planned = plan.set_extents(rest).take(if round == 0 { usize::MAX } else { 0 });
+            let mut extents = planned.chain(again.iter().map(extent));
+            remote.compare(&disk, &mut extents, &mut |compared| {
+                writer.write(replica, &compared, Some(&mut copied))?;
+                unreadable.extend(compared.unreadable.iter().map(|blkno| blkno.0..blkno.0 + 1));
+                meter.done = total.min(meter.done + compared.extent.len());
                 host.on_progress(*meter);
+
                 if round == 0 && copied.is_empty() && unreadable.is_empty() && writer.is_settled() {
-                    replica.state.record.update.compared = it.extent.end().0.into();
+                    replica.state.record.update.compared = compared.extent.end().0.into();
                 }
                 checkpoint(replica, *host, stored_s)
             })?;
@@ -402,7 +468,10 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
             disk.sync()?;
         }
-        self.writer.kept.iter().for_each(|kept| unreadable.remove(kept.clone()));
+
+        for kept in self.writer.kept.iter() {
+            unreadable.remove(kept.clone());
+        }
         self.settle(&unreadable, &copied)
     }
 
@@ -411,23 +480,29 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         if unreadable.is_empty() && unstable.is_empty() {
             return Ok(());
         }
-        let (items, source) = (self.replica.items(), self.replica.list(self.remote)?);
+
+        let items = self.replica.items();
+        let source = self.replica.list(self.remote)?;
         for snapshot in self.replica.state.pending.clone() {
             if source.find(&snapshot).is_none() {
                 self.give_up(&snapshot, Error::Deleted)?;
                 continue;
             }
+
             let manifest = items.manifest(Some(&snapshot))?;
             if let Some(mapped) = items.owners(&manifest, unstable)?.first() {
                 return Err(Error::Unstable(mapped.blocks.start()));
             }
-            match items.files(&snapshot, unreadable)? {
-                bad if bad.is_empty() => {}
-                bad if self.options.accepts_bad_data => {
-                    self.accepted.append(&bad);
-                    self.unreadable.clone_from(unreadable);
-                }
-                bad => self.refuse(&snapshot, bad)?,
+
+            let bad = items.files(&snapshot, unreadable)?;
+            if bad.is_empty() {
+                continue;
+            }
+            if self.options.accepts_bad_data {
+                self.accepted.append(&bad);
+                self.unreadable.clone_from(unreadable);
+            } else {
+                self.refuse(&snapshot, bad)?;
             }
         }
         Ok(())
@@ -439,6 +514,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         let state = &mut self.replica.state;
         state.annex.forget(&self.writer.corrected, |_| true);
 
+        // An entry ends when no listed snapshot maps its blocks.
         let located = items.locate(state.annex.own.all(), &state.listed)?;
         for entry in state.annex.own.clone().all() {
             if *entry != BadRange::MORE_FILES && located.iter().all(|(other, _)| other != entry) {
@@ -448,7 +524,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
 
         mutant!(ReplicaForgetsAcceptedFiles => return Ok(()));
         let mut stand_ins = self.unreadable.clone();
-        self.writer.doubtful.iter().for_each(|blocks| stand_ins.remove(blocks.clone()));
+        for blocks in self.writer.doubtful.iter() {
+            stand_ins.remove(blocks.clone());
+        }
         let found = [
             (&stand_ins, Fault::Unreadable),
             (&self.corrupt, Fault::Corrupt),
@@ -457,7 +535,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         for (blocks, fault) in found.into_iter().filter(|(blocks, _)| !blocks.is_empty()) {
             for snapshot in new.iter().rev() {
                 let owners = items.owners(&items.manifest(Some(snapshot))?, blocks)?;
-                owners.iter().for_each(|mapped| state.annex.add(mapped, fault));
+                for mapped in &owners {
+                    state.annex.add(mapped, fault);
+                }
             }
         }
         Ok(())
@@ -465,23 +545,28 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
 
     /// Lists the pending snapshots that the source still has, and has it delete the old base.
     fn list(&mut self, goal: Option<&Snapshot>, synced: &mut Synced) -> Result<(), Error> {
-        let (source, now_s) = (self.replica.list(self.remote)?, self.host.now_s());
-        let (items, state) = (self.replica.items(), &self.replica.state);
+        // A snapshot that has expired meanwhile may have been read after its blocks were reused.
+        let source = self.replica.list(self.remote)?;
+        let now_s = self.host.now_s();
+        let items = self.replica.items();
+        let state = &self.replica.state;
         let new = source.remaining(&state.pending);
         mutant!(ReplicaListsExpired => let new = state.pending.clone());
-        if goal.map(|it| it.era) != new.last().map(|it| it.era) {
+        if goal.map(|goal| goal.era) != new.last().map(|newest| newest.era) {
             return Err(Error::Deleted);
         }
+
         for snapshot in new.iter().rev() {
             synced.kept.append(&items.files(snapshot, &self.writer.kept)?);
             synced.corrected.append(&items.files(snapshot, &self.writer.corrected)?);
         }
+
         let admin = self.remote.admin()?;
         self.replica.follow(&source)?;
         let state = &mut self.replica.state;
         if !new.is_empty() {
             state.listed = source.remaining(&state.listed);
-            state.listed.retain(|it| it.spec.replica().is_none());
+            state.listed.retain(|listed| listed.spec.replica().is_none());
             state.listed.extend(&new);
         }
         state.set_pending(Vec::new());
@@ -490,23 +575,13 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             state.annex.source = admin;
         }
         self.record_bad_data(&new)?;
-
-        let state = &mut self.replica.state;
-        let record = &mut state.record;
-        let own = <[U64]>::mut_from_bytes(record.counters.as_mut_bytes()).expect("it has numbers");
-        let theirs = <[U64]>::ref_from_bytes(source.counters.as_bytes()).expect("it has numbers");
-        own.iter_mut().zip(theirs).for_each(|(own, theirs)| own.set(own.get().max(theirs.get())));
-        // The caller decides whether the source has used no further numbers.
-        (record.is_final, record.error, record.error_s) = (0, [0; _], 0.into());
-        if !self.accepted.is_empty() {
-            let bad = self.corrupt.union(&self.unreadable);
-            let blocks: u64 = bad.map(|blocks| blocks.end - blocks.start).sum();
-            (record.accepted_blocks, record.accepted_s) = (blocks.into(), now_s.into());
-            synced.accepted.append(&self.accepted);
-        }
+        self.record_counters(&source);
+        self.record_success(now_s, synced);
         self.replica.store()?;
 
-        if let Some(base) = self.replica.state.base().filter(|_| !source.is_replica) {
+        if let Some(base) = self.replica.state.base()
+            && !source.is_replica
+        {
             match self.remote.tell(&Request::Confirm(base.era)) {
                 Err(Error::Refused(why)) => {
                     self.host.warn(&format!("the source has not recorded this update: {why}"));
@@ -515,6 +590,33 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
         }
         self.replica.delete_older(self.remote, &source, self.host)
+    }
+
+    /// Raises each of the replica's counters to the source's.
+    fn record_counters(&mut self, source: &Listing) {
+        let counters = &mut self.replica.state.record.counters;
+        let own = <[U64]>::mut_from_bytes(counters.as_mut_bytes()).expect("it has numbers");
+        let theirs = <[U64]>::ref_from_bytes(source.counters.as_bytes()).expect("it has numbers");
+        for (own, theirs) in own.iter_mut().zip(theirs) {
+            own.set(own.get().max(theirs.get()));
+        }
+    }
+
+    /// Clears the last error, and records the bad data that this update has accepted.
+    fn record_success(&mut self, now_s: i64, synced: &mut Synced) {
+        let record = &mut self.replica.state.record;
+        // The caller decides whether the source has used no further numbers.
+        record.is_final = 0;
+        record.error = [0; _];
+        record.error_s = 0.into();
+
+        if !self.accepted.is_empty() {
+            let bad = self.corrupt.union(&self.unreadable);
+            let blocks: u64 = bad.map(|blocks| blocks.end - blocks.start).sum();
+            record.accepted_blocks = blocks.into();
+            record.accepted_s = now_s.into();
+            synced.accepted.append(&self.accepted);
+        }
     }
 
     fn begin(&mut self, phase: Phase, total: u64) {

@@ -1,5 +1,10 @@
 //! The comparison of a replica with its source, and the correction of the replica.
 //!
+//! An update reads only what has changed, so it does not notice an old block that has gone bad on
+//! either side. A *pass* compares all file data. It proceeds in *rounds*: each collects differing
+//! blocks, finds their files, and has the checksums tell which side is right. See
+//! `docs/replicas.md`.
+//!
 //! Metadata has its own checksums, so the source is asked only for the blocks that fail them.
 //!
 //! # Invariants
@@ -11,12 +16,13 @@
 
 use super::annex::{Annex, blocks_of};
 use super::checksums::{Batch, Checksums, ReadData};
+use super::disk::Disk;
 use super::error::{Error, Files};
 use super::host::Host;
 use super::items::{Blocks, Mapped, extent, range};
 use super::message::Listing;
 use super::metadata::Fetcher;
-use super::remote::Remote;
+use super::remote::{Compared, Remote};
 use super::storage::Replica;
 use super::update::checkpoint;
 use crate::read::device::{read_each, requests};
@@ -82,7 +88,7 @@ pub struct Verified {
     pub files: BTreeMap<Difference, Files>,
     /// The blocks of either kind that were corrected.
     pub fixed: u64,
-    /// Those that still differ.
+    /// The blocks that still differ.
     pub left: u64,
 }
 
@@ -139,6 +145,27 @@ impl Round {
         }
     }
 
+    /// Adds the blocks of one answer of the source that differ, or that either side cannot read.
+    fn add(&mut self, disk: &Disk<'_>, compared: &Compared<'_>) {
+        let Some(theirs) = compared.theirs else { return };
+        let start = compared.extent.start();
+        let mut mine = vec![Block::ZERO; theirs.len()];
+        let unreadable = read_each(&mut disk.clone(), start, &mut mine);
+
+        for (at, (mine, theirs)) in mine.iter().zip(theirs).enumerate() {
+            let blkno = start.plus(at as u64);
+            let is_mine_unreadable = unreadable.contains(&at);
+            if is_mine_unreadable {
+                self.unreadable.insert(blkno.0..blkno.0 + 1);
+            }
+            if compared.unreadable.contains(&blkno) {
+                self.theirs.insert(blkno, None);
+            } else if mine.0 != theirs.0 || is_mine_unreadable {
+                self.theirs.insert(blkno, Some(Box::new(theirs.clone())));
+            }
+        }
+    }
+
     /// Verifies a batch with the replica's blocks, and again with the source's.
     fn verify(&mut self, mut batch: Batch, read: &mut ReadData<'_>) {
         let one = |blkno: BlockNo| blkno.0..blkno.0 + 1;
@@ -149,7 +176,9 @@ impl Round {
         let good = batch.verify(&mut |start, blocks| {
             read(start, blocks);
             for (blkno, theirs) in self.theirs.range(start..start.plus(blocks.len() as u64)) {
-                theirs.iter().for_each(|it| blocks[(blkno.0 - start.0) as usize].0 = it.0);
+                if let Some(theirs) = theirs {
+                    blocks[(blkno.0 - start.0) as usize].0 = theirs.0;
+                }
             }
         });
         self.theirs_good.extend(good.into_iter().map(one));
@@ -166,38 +195,51 @@ impl Replica<'_> {
         options: VerifyOptions,
         host: &mut dyn Host,
     ) -> Result<Verified, Error> {
-        self.check_source(source).and_then(|()| self.check_key(source))?;
+        self.check_source(source)?;
+        self.check_key(source)?;
         let base = self.state.base().ok_or(Error::NoState)?;
         source.find(base).ok_or(Error::NoBase(base.spec.name))?;
+
         let mut verified = Verified::default();
         let common = self.verify_metadata(remote, source, options.fix, &mut verified, host)?;
-        let (data, area) = (self.items().data(&common)?, self.area());
+        let data = self.items().data(&common)?;
+        let area = self.area();
+
         let pass = &mut self.state.record.verify;
         if options.time_s.is_none() {
-            (pass.cursor, pass.differing) = (0.into(), 0.into());
+            pass.cursor = 0.into();
+            pass.differing = 0.into();
         }
         // Each run finds the same bad metadata.
         pass.differing = pass.differing.get().max(verified.left).into();
-        let end_s = options.time_s.map(|it| host.now_s().saturating_add_unsigned(it));
+        let end_s = options.time_s.map(|time_s| host.now_s().saturating_add_unsigned(time_s));
+
         loop {
             let start =
                 BlockNo(self.state.record.verify.cursor.get()).clamp(area.start(), area.end());
             let rest = Extent::between(start, area.end());
             let (round, end) =
                 self.find_differences(remote, (&data, rest), end_s, &mut verified, host)?;
-            let (is_full, left) = (round.theirs.len() >= ROUND_BLOCKS, verified.left);
+
+            let is_full = round.theirs.len() >= ROUND_BLOCKS;
+            let left_before = verified.left;
             self.forget_equal(&data, start..end, &round);
             self.examine(remote, round, options.fix, &mut verified)?;
+
             verified.is_complete =
                 data.set_extents(Extent::between(end, area.end())).next().is_none();
             let pass = &mut self.state.record.verify;
             pass.cursor = end.0.into();
-            pass.differing = pass.differing.get().saturating_add(verified.left - left).into();
+            pass.differing =
+                pass.differing.get().saturating_add(verified.left - left_before).into();
             if verified.is_complete {
-                (pass.ended_s, pass.differed) = (host.now_s().into(), pass.differing);
-                (pass.cursor, pass.differing) = (0.into(), 0.into());
+                pass.ended_s = host.now_s().into();
+                pass.differed = pass.differing;
+                pass.cursor = 0.into();
+                pass.differing = 0.into();
             }
             self.store()?;
+
             // Each further round would scan all metadata, only to lengthen the report.
             if verified.is_complete || !is_full || options.fix == Fix::No {
                 return Ok(verified);
@@ -215,7 +257,9 @@ impl Replica<'_> {
             }
         }
 
-        round.theirs.keys().for_each(|blkno| equal.remove(blkno.0..blkno.0 + 1));
+        for blkno in round.theirs.keys() {
+            equal.remove(blkno.0..blkno.0 + 1);
+        }
         self.state.annex.forget(&equal, |fault| fault == Fault::Doubtful);
     }
 
@@ -228,7 +272,8 @@ impl Replica<'_> {
         verified: &mut Verified,
         host: &mut dyn Host,
     ) -> Result<Vec<Snapshot>, Error> {
-        let (mut fetcher, mut common) = (Fetcher::new(self), Vec::new());
+        let mut fetcher = Fetcher::new(self);
+        let mut common = Vec::new();
         verified.metadata_blocks = self.has_bad_super.into();
         let listed = source.remaining(&self.state.listed);
         for (done, snapshot) in (0..).zip(&listed) {
@@ -250,12 +295,14 @@ impl Replica<'_> {
             }
             common.push(*snapshot);
         }
+
         if fix != Fix::No {
             self.write_fixed()?;
             fetcher.read_back()?;
             verified.fixed = verified.metadata_blocks;
             return Ok(common);
         }
+
         verified.left += verified.metadata_blocks;
         if verified.metadata_blocks > 0 {
             let items = self.items();
@@ -274,34 +321,27 @@ impl Replica<'_> {
         verified: &mut Verified,
         host: &mut dyn Host,
     ) -> Result<(Round, BlockNo), Error> {
-        let count = |part| data.set_extents(part).map(|it| it.len()).sum::<u64>();
+        let count = |part| data.set_extents(part).map(|extent| extent.len()).sum::<u64>();
         let total = count(self.area());
         let mut meter = Progress { phase: Phase::CompareSource, done: total - count(rest), total };
-        let (mut round, mut end, mut stored_s) = (Round::default(), rest.start(), host.now_s());
-        let (disk, is_over) = (self.disk.clone(), Cell::new(false));
+        let mut round = Round::default();
+        let mut end = rest.start();
+        let mut stored_s = host.now_s();
+
+        // `is_over` ends the requests. The answers to those in flight still count.
+        let disk = self.disk.clone();
+        let is_over = Cell::new(false);
         let mut extents = data.set_extents(rest).flat_map(requests).take_while(|_| !is_over.get());
-        remote.compare(&disk, &mut extents, &mut |it| {
-            if let Some(theirs) = it.theirs {
-                let mut mine = vec![Block::ZERO; theirs.len()];
-                let unreadable = read_each(&mut disk.clone(), it.extent.start(), &mut mine);
-                for (at, (mine, theirs)) in mine.iter().zip(theirs).enumerate() {
-                    let blkno = it.extent.start().plus(at as u64);
-                    round
-                        .unreadable
-                        .extend(unreadable.contains(&at).then_some(blkno.0..blkno.0 + 1));
-                    if it.unreadable.contains(&blkno) {
-                        round.theirs.insert(blkno, None);
-                    } else if mine.0 != theirs.0 || unreadable.contains(&at) {
-                        round.theirs.insert(blkno, Some(Box::new(theirs.clone())));
-                    }
-                }
-            }
-            (end, meter.done) = (it.extent.end(), meter.done + it.extent.len());
-            verified.blocks += it.extent.len();
+        remote.compare(&disk, &mut extents, &mut |compared| {
+            round.add(&disk, &compared);
+            end = compared.extent.end();
+            meter.done += compared.extent.len();
+            verified.blocks += compared.extent.len();
             host.on_progress(meter);
-            is_over.set(
-                round.theirs.len() >= ROUND_BLOCKS || end_s.is_some_and(|it| host.now_s() >= it),
-            );
+
+            let is_full = round.theirs.len() >= ROUND_BLOCKS;
+            is_over.set(is_full || end_s.is_some_and(|end_s| host.now_s() >= end_s));
+            // The stored cursor passes no difference that has not been examined.
             if round.theirs.is_empty() {
                 self.state.record.verify.cursor = end.0.into();
             }
@@ -323,9 +363,25 @@ impl Replica<'_> {
         }
         round.theirs_listed = remote.bad_blocks()?;
 
-        let (items, disk, mut owners) = (self.items(), self.disk.clone(), Vec::new());
+        let owners = self.find_owners(remote, &mut round, verified)?;
+        let differences = self.classify(&round, &owners, fix, verified);
+        self.correct(&round, differences, fix, verified)
+    }
+
+    /// Returns the extents with differing blocks in each snapshot that the source still has, newest
+    /// first. Tries their checksums with both copies, and notes the results in `round`.
+    fn find_owners(
+        &self,
+        remote: &mut Remote<'_>,
+        round: &mut Round,
+        verified: &Verified,
+    ) -> Result<Vec<(Snapshot, Vec<Mapped>)>, Error> {
+        let items = self.items();
+        let disk = self.disk.clone();
         let mut read = |start, blocks: &mut [_]| drop(read_each(&mut disk.clone(), start, blocks));
         let blocks = Blocks::from_iter(round.theirs.keys().map(|blkno| blkno.0..blkno.0 + 1));
+
+        let mut owners = Vec::new();
         for snapshot in self.list(remote)?.remaining(&self.state.listed).into_iter().rev() {
             let scan = || {
                 let manifest = items.manifest(Some(&snapshot))?;
@@ -336,7 +392,9 @@ impl Replica<'_> {
                 Err(Error::Corrupt(_)) if verified.left > 0 => continue,
                 scanned => scanned?,
             };
-            let (mut checksums, mut batch) = (Checksums::new(&items, &manifest), Batch::default());
+
+            let mut checksums = Checksums::new(&items, &manifest);
+            let mut batch = Batch::default();
             for mapped in &found {
                 let Some(file) = checksums.file(mapped.ino)? else { continue };
                 let mut units = file.units(&mapped.positions());
@@ -350,8 +408,21 @@ impl Replica<'_> {
             round.verify(batch, &mut read);
             owners.push((snapshot, found));
         }
-        let (mut owned, mut left) = (BTreeMap::new(), Vec::new());
-        for (snapshot, found) in &owners {
+        Ok(owners)
+    }
+
+    /// Decides which side is bad for each differing block of `owners`, and reports its files.
+    /// Records in the annex the blocks that stay bad or doubtful on the replica.
+    fn classify(
+        &mut self,
+        round: &Round,
+        owners: &[(Snapshot, Vec<Mapped>)],
+        fix: Fix,
+        verified: &mut Verified,
+    ) -> BTreeMap<BlockNo, Difference> {
+        let mut owned = BTreeMap::new();
+        let mut left = Vec::new();
+        for (snapshot, found) in owners {
             for mapped in found {
                 for blkno in range(mapped.blocks).map(BlockNo) {
                     let difference = *owned
@@ -359,10 +430,10 @@ impl Replica<'_> {
                         .or_insert_with(|| round.difference(mapped.ino, blkno, &self.state.annex));
                     verified.files.entry(difference).or_default().add(snapshot, mapped.ino);
 
+                    if fix.corrects(difference) || self.state.annex.is_stand_in(blkno.0) {
+                        continue;
+                    }
                     let fault = match difference {
-                        _ if fix.corrects(difference) || self.state.annex.is_stand_in(blkno.0) => {
-                            continue;
-                        }
                         Difference::SourceBad => continue,
                         Difference::BothBad if !round.mine_bad.contains(&blkno.0) => {
                             Fault::Doubtful
@@ -374,24 +445,43 @@ impl Replica<'_> {
                 }
             }
         }
-        left.iter().for_each(|(mapped, fault)| self.state.annex.add(mapped, *fault));
 
+        for (mapped, fault) in &left {
+            self.state.annex.add(mapped, *fault);
+        }
+        owned
+    }
+
+    /// Writes the source's copy of the blocks that `fix` corrects, and reads them back.
+    fn correct(
+        &mut self,
+        round: &Round,
+        differences: BTreeMap<BlockNo, Difference>,
+        fix: Fix,
+        verified: &mut Verified,
+    ) -> Result<(), Error> {
         let mut written = Vec::new();
-        for (blkno, difference) in owned {
-            match round.theirs[&blkno].as_deref().filter(|_| fix.corrects(difference)) {
-                Some(theirs) => {
-                    disk.put(blkno, from_ref(theirs)).map(|()| written.push((blkno, theirs)))?;
-                }
-                None => verified.left += 1,
+        for (blkno, difference) in differences {
+            if let Some(theirs) = round.theirs[&blkno].as_deref()
+                && fix.corrects(difference)
+            {
+                self.disk.put(blkno, from_ref(theirs))?;
+                written.push((blkno, theirs));
+            } else {
+                verified.left += 1;
             }
         }
-        disk.sync()?;
+        self.disk.sync()?;
+
         verified.fixed += written.len() as u64;
         let corrected = Blocks::from_iter(written.iter().map(|(blkno, _)| blkno.0..blkno.0 + 1));
         self.state.annex.forget(&corrected, |_| true);
-        let is_lost =
-            |(blkno, it): &(BlockNo, &Block)| disk.get(Extent::new(*blkno, 1))[0].0 != it.0;
-        let lost = written.into_iter().find(is_lost);
-        lost.map_or(Ok(()), |(blkno, _)| Err(crate::Error::ReadBack(blkno).into()))
+
+        for (blkno, theirs) in written {
+            if self.disk.get(Extent::new(blkno, 1))[0].0 != theirs.0 {
+                return Err(crate::Error::ReadBack(blkno).into());
+            }
+        }
+        Ok(())
     }
 }

@@ -21,6 +21,7 @@
 //! * No checksum spares a comparison, because other data passes it once in 2^32 times.
 
 use super::checksums::{Batch, Checksums, ReadData};
+use super::disk::part_of;
 use super::error::Error;
 use super::guard::Guard;
 use super::items::{Blocks, range};
@@ -44,7 +45,7 @@ pub(super) struct Writer<'d> {
     pub(super) old: BlockMap,
     /// The blocks that the source lists as bad.
     pub(super) listed_bad: Blocks,
-    /// The source's other contents of such blocks, unless it cannot read them.
+    /// The source's contents of the old blocks that differ, unless it cannot read them.
     undecided: BTreeMap<u64, Option<Block>>,
     /// What the checksums say of the replica's old blocks, once `undecided` has been full.
     verdicts: Option<Verdicts>,
@@ -89,29 +90,26 @@ impl<'d> Writer<'d> {
     ) -> Result<(), Error> {
         let Some(theirs) = compared.theirs else { return Ok(()) };
         let whole = compared.extent;
-        let part =
-            |of: Extent| &theirs[(of.start().0 - whole.start().0) as usize..][..of.len() as usize];
-        let differing = |of: Extent| {
-            let pairs = range(of).zip(replica.disk.get(of)).zip(part(of));
-            pairs
-                .filter(|((_, mine), theirs)| mine.0 != theirs.0)
-                .map(|((at, _), theirs)| (at, theirs))
-        };
+        let theirs_in = |part: Extent| part_of(theirs, whole.start(), part);
 
         for new in self.old.clear_extents(whole) {
             if let Some(copied) = &mut copied {
-                copied.extend(differing(new).map(|(blkno, _)| range(one(blkno))));
+                for (blkno, _) in replica.disk.differing(new.start(), theirs_in(new)) {
+                    copied.insert(range(one(blkno)));
+                }
             }
-            replica.disk.put(new.start(), part(new))?;
+            replica.disk.put(new.start(), theirs_in(new))?;
         }
 
-        let old = Vec::from_iter(self.old.set_extents(whole));
-        for (blkno, theirs) in old.into_iter().flat_map(differing) {
-            let is_readable = !compared.unreadable.contains(&BlockNo(blkno));
-            mutant!(ReplicaWritesStandIn => let is_readable = true);
-            let is_written = self.hold_back(replica, blkno, is_readable.then_some(theirs))?;
-            if let Some(copied) = copied.as_mut().filter(|_| is_written) {
-                copied.insert(range(one(blkno)));
+        let old_extents = Vec::from_iter(self.old.set_extents(whole));
+        for old in old_extents {
+            for (blkno, theirs) in replica.disk.differing(old.start(), theirs_in(old)) {
+                let is_readable = !compared.unreadable.contains(&BlockNo(blkno));
+                mutant!(ReplicaWritesStandIn => let is_readable = true);
+                let is_written = self.hold_back(replica, blkno, is_readable.then_some(theirs))?;
+                if is_written && let Some(copied) = &mut copied {
+                    copied.insert(range(one(blkno)));
+                }
             }
         }
         Ok(())
@@ -132,6 +130,7 @@ impl<'d> Writer<'d> {
             return Ok(false);
         }
 
+        // There is no room, so the block is decided now, without a verdict on the source's copy.
         if self.verdicts.is_none() {
             self.verdicts = Some(verify_own(replica, &self.old)?);
         }
@@ -152,12 +151,18 @@ impl<'d> Writer<'d> {
         }
 
         let mut among = BlockMap::new(replica.volume.blocks());
-        undecided.keys().for_each(|blkno| among.insert(one(*blkno)));
+        for blkno in undecided.keys() {
+            among.insert(one(*blkno));
+        }
+
+        // Try the checksums as the replica has the blocks, and with the source's laid over them.
         let here = verify_own(replica, &among)?;
         let there = verify(replica, &among, &mut |start, blocks| {
             read_each(&mut replica.disk.clone(), start, blocks);
             for (blkno, theirs) in undecided.range(start.0..start.0 + blocks.len() as u64) {
-                theirs.iter().for_each(|block| blocks[(blkno - start.0) as usize].0 = block.0);
+                if let Some(theirs) = theirs {
+                    blocks[(blkno - start.0) as usize].0 = theirs.0;
+                }
             }
         })?;
 
@@ -185,14 +190,18 @@ impl<'d> Writer<'d> {
         let may_be_good = !replica.state.annex.is_stand_in(blkno)
             && (is_reached
                 || is_theirs_suspect && replica.disk.get(one(blkno))[0].0 != Block::ZERO.0);
-        let is_kept = match there == Verdict::Passes && theirs.is_some() {
-            true => is_mine_sound && is_reached,
-            false => is_mine_sound || may_be_good,
+        let is_theirs_sound = there == Verdict::Passes && theirs.is_some();
+        let is_kept = if is_theirs_sound {
+            is_mine_sound && is_reached
+        } else {
+            is_mine_sound || may_be_good
         };
 
         let block = range(one(blkno));
         if is_kept {
-            self.doubtful.extend((!is_mine_sound && theirs.is_some()).then(|| block.clone()));
+            if !is_mine_sound && theirs.is_some() {
+                self.doubtful.insert(block.clone());
+            }
             self.kept.insert(block);
             return Ok(false);
         }
@@ -203,8 +212,12 @@ impl<'d> Writer<'d> {
             self.doubtful.insert(block);
             return Ok(false);
         };
-        self.corrected.extend(is_reached.then_some(block));
-        replica.disk.put(BlockNo(blkno), from_ref(theirs)).map(|()| true)
+
+        if is_reached {
+            self.corrected.insert(block);
+        }
+        replica.disk.put(BlockNo(blkno), from_ref(theirs))?;
+        Ok(true)
     }
 }
 
@@ -245,18 +258,27 @@ fn verify(
     read: &mut ReadData<'_>,
 ) -> Result<Verdicts, Error> {
     let items = replica.items();
-    let [mut passed, mut failed] = [replica.volume.blocks(); 2].map(BlockMap::new);
+    let mut passed = BlockMap::new(replica.volume.blocks());
+    let mut failed = BlockMap::new(replica.volume.blocks());
     let mut verify = |mut batch: Batch| {
-        batch.verify(read).into_iter().for_each(|blkno| passed.insert(one(blkno.0)));
-        batch.blocks_from(0).for_each(|block| failed.insert(block));
+        for blkno in batch.verify(read) {
+            passed.insert(one(blkno.0));
+        }
+        for block in batch.blocks_from(0) {
+            failed.insert(block);
+        }
     };
 
-    let (mut newer, mut batch) = (items.manifest(None)?, Batch::default());
+    // The newest snapshot is scanned whole, and each older one where it differs from the next.
+    let mut newer = items.manifest(None)?;
+    let mut batch = Batch::default();
     for snapshot in replica.state.listed.iter().chain(&replica.state.pending).rev() {
         let own = items.manifest(Some(snapshot))?;
         let mut checksums = Checksums::new(&items, &own);
         items.diff([&newer, &own], |key, [_, value]| {
-            let Some(mapped) = value.and_then(|it| items.mapped(key, it)) else { return Ok(()) };
+            let Some(mapped) = value.and_then(|value| items.mapped(key, value)) else {
+                return Ok(());
+            };
             let Some(file) = checksums.file(Ino(key.first))? else { return Ok(()) };
             for blocks in among.set_extents(mapped.blocks) {
                 let mut units = file.units(&mapped.within(&range(blocks)).positions());
@@ -272,6 +294,7 @@ fn verify(
         drop(checksums);
         newer = own;
     }
+
     verify(batch);
     Ok(Verdicts { passed, failed })
 }

@@ -1,5 +1,9 @@
 //! The command that leads to the source, and the pipes to it.
 //!
+//! The operator supplies the transport as a command, such as ssh. The replica sends many requests
+//! before it reads an answer, so a blocking write could wait for a source that itself waits until
+//! its answers are read. See `docs/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * A write never waits. What the pipe does not take is sent while an answer is awaited.
@@ -69,6 +73,7 @@ impl Connection {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
+
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (input, output) = pipes.expect("both were requested");
         // A smaller pipe is only slower.
@@ -114,8 +119,12 @@ impl Connection {
     /// Waits until an answer can be read, or more of the requests be sent.
     fn wait(&self, until: Instant) -> io::Result<()> {
         let mut fds = vec![PollFd::new(&self.output, PollFlags::IN)];
-        let input = self.input.as_ref().filter(|_| !self.unsent.is_empty());
-        fds.extend(input.map(|input| PollFd::new(input, PollFlags::OUT)));
+        if !self.unsent.is_empty()
+            && let Some(input) = &self.input
+        {
+            fds.push(PollFd::new(input, PollFlags::OUT));
+        }
+
         let left = until.saturating_duration_since(Instant::now());
         match poll(&mut fds, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
             Ok(0) => {
@@ -164,7 +173,9 @@ impl Write for Connection {
 
     /// Sends as much as the pipe takes.
     fn flush(&mut self) -> io::Result<()> {
-        while let Some(input) = self.input.as_mut().filter(|_| !self.unsent.is_empty()) {
+        while !self.unsent.is_empty()
+            && let Some(input) = &mut self.input
+        {
             match input.write(self.unsent.as_slices().0) {
                 Ok(count) => {
                     self.unsent.drain(..count);

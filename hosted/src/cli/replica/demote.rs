@@ -1,5 +1,8 @@
 //! `outrider replica demote`.
 //!
+//! A volume that becomes a replica keeps only its snapshots. So the command compares the live files
+//! with the newest snapshot, and needs `-f` if any have changed. See `docs/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * The volume is proven to be unused, as for a repair. `-f` is no part of that proof.
@@ -51,13 +54,16 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Failure> {
-    let (path, name) = (&options.device, plain(options.device.display()));
+    let path = &options.device;
+    let name = plain(path.display());
     if find_unless_volume(path)?.is_some() {
         return output::put(format!("{name} is a replica already\n").as_bytes());
     }
+
     let mut target = unless_reserved(path, || Target::open_for_writing(path, &options.fenced))?;
     let lookups = Lookups::open(path, None)?;
-    let (volume, root) = (lookups.volume.device.volume_to_use()?, lookups.volume.confirmed_root()?);
+    let volume = lookups.volume.device.volume_to_use()?;
+    let root = lookups.volume.confirmed_root()?;
     let own = Listing::of_volume(&volume, &root, lookups.volume.snapshots(&root)?);
     let Some(newest) = own.snapshots().last() else {
         return Err(Failure::new(format!(
@@ -65,8 +71,9 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
              replica sync --create -f"
         )));
     };
+
     let mut lost = changes(&lookups, &root, newest)
-        .unwrap_or_else(|it| vec![format!("the changes cannot be listed: {}", it.what)]);
+        .unwrap_or_else(|failure| vec![format!("the changes cannot be listed: {}", failure.what)]);
     match journals::read(&lookups.volume, &root) {
         Ok(all) if all.iter().all(|journal| journal.entries() == 0) => {}
         Ok(_) | Err(_) => {
@@ -74,17 +81,11 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
         }
     }
     let is_lossy = !lost.is_empty();
-    // A replica that was promoted has at least the oldest snapshot that was kept for it.
-    let sent = own.snapshots().iter().find(|it| it.spec.replica().is_some()).map(|it| it.era);
-    let is_held = |it: &Snapshot| it.spec.hold_until_s != 0 && it.spec.replica().is_none();
-    let at_risk = own.snapshots().iter().filter(|it| sent < Some(it.era) || is_held(it));
-    lost.extend(at_risk.filter(|_| is_lossy || options.force).map(|it| {
-        format!(
-            "snapshot {}: a rebase discards it if its source lacks it",
-            plain(it.spec.name.as_str())
-        )
-    }));
+    if is_lossy || options.force {
+        lost.extend(snapshots_at_risk(&own));
+    }
     output::put(String::from_iter(lost.into_iter().map(|line| line + "\n")).as_bytes())?;
+
     let time = show_time(newest.spec.time_s);
     if is_lossy && !options.force {
         return Err(Failure::new(format!(
@@ -92,6 +93,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
              of those changes; mount it and save them, then add -f"
         )));
     }
+
     // The schedule is worth less than the move.
     let admin = lookups.volume.admin_state().inspect_err(|failure| log::warn(&failure.what));
     let admin = admin.unwrap_or_default().into();
@@ -101,9 +103,34 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     target.device.interruption(path).map_or(demoted, Err)?;
     output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())?;
 
+    warn_of_other_replicas(&own, &name);
+    Ok(())
+}
+
+/// A line for each snapshot that has a hold, or that a promoted replica may lack.
+fn snapshots_at_risk(own: &Listing) -> Vec<String> {
+    // A replica that was promoted has at least the oldest snapshot that was kept for it.
+    let oldest_sent = own.snapshots().iter().find(|snapshot| snapshot.spec.replica().is_some());
+    let sent_era = oldest_sent.map(|snapshot| snapshot.era);
+
+    let mut lines = Vec::new();
+    for snapshot in own.snapshots() {
+        let is_held = snapshot.spec.hold_until_s != 0 && snapshot.spec.replica().is_none();
+        if sent_era < Some(snapshot.era) || is_held {
+            let name = plain(snapshot.spec.name.as_str());
+            lines.push(format!("snapshot {name}: a rebase discards it if its source lacks it"));
+        }
+    }
+    lines
+}
+
+/// Says what to do if the demoted volume `name` has several replicas.
+fn warn_of_other_replicas(own: &Listing, name: &str) {
     let names = Vec::from_iter(own.snapshots().iter().filter_map(|kept| kept.spec.replica()));
     let all = BTreeSet::from_iter(&names);
-    if let Some(last) = names.last().filter(|_| all.len() > 1) {
+    if all.len() > 1
+        && let Some(last) = names.last()
+    {
         log::warn(&format!(
             "the replicas {all:?} get no newer state from {name}. Point those to which the volume \
              does not move at its new device, and run outrider replica sync --rebase there, or \
@@ -111,31 +138,42 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
              updated last"
         ));
     }
-    Ok(())
 }
 
 /// A line for each of the first files that have changed since a snapshot.
 fn changes(lookups: &Lookups, root: &Root, since: &Snapshot) -> Result<Vec<String>, Failure> {
     let old = lookups.manifest(&since.manifest, Tree::SnapshotManifest)?;
     let live = lookups.manifest(&root.fields().manifest, Tree::Manifest)?;
-    let (mut first, mut count, mut last, mut has_others) = (Vec::new(), 0, None, false);
+
+    // The items of a file are adjacent, so a change of the inode number counts a file.
+    let mut first = Vec::new();
+    let mut count = 0;
+    let mut last = None;
+    let mut has_others = false;
     lookups.diff([&old, &live], Key::MIN..=Key::MAX, |key, values| {
         if key.zone != Zone::Fs as u8 {
             has_others |= key.zone != Zone::Index as u8;
         } else if is_only_read(key, values) {
             // An access time is nothing that a user wrote.
         } else if last.replace(key.first) != Some(key.first) {
-            first.extend((count < NAMED_MAX).then_some(Ino(key.first)));
+            if count < NAMED_MAX {
+                first.push(Ino(key.first));
+            }
             count += 1;
         }
         Ok(())
     })?;
+
     let mut lines = Vec::new();
     for ino in first {
         let path = first_path(lookups, &live, ino)?.or(first_path(lookups, &old, ino)?);
         lines.push(format!("{}: changed", path.map_or_else(|| format!("inode {}", ino.0), plain)));
     }
-    lines.extend((count > NAMED_MAX).then(|| format!("and {} more files", count - NAMED_MAX)));
-    lines.extend((count == 0 && has_others).then(|| "quotas have changed".to_owned()));
+    if count > NAMED_MAX {
+        lines.push(format!("and {} more files", count - NAMED_MAX));
+    }
+    if count == 0 && has_others {
+        lines.push("quotas have changed".to_owned());
+    }
     Ok(lines)
 }

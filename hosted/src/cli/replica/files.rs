@@ -30,19 +30,22 @@ impl Report {
     /// Adds files. `kind` is their state for programs, and `what` for the operator.
     pub(super) fn add(&mut self, files: &Files, kind: &str, what: &str) {
         for same in files.first().chunk_by(|a, b| a.snapshot == b.snapshot) {
-            let (top, snapshot) = (same[0].snapshot.manifest, same[0].snapshot.spec.name);
-            let manifest = self.lookups.manifest(&top, Tree::SnapshotManifest).ok();
+            let snapshot = &same[0].snapshot;
+            let name = snapshot.spec.name.as_str();
+            let manifest = self.lookups.manifest(&snapshot.manifest, Tree::SnapshotManifest).ok();
             for ino in same.iter().map(|file| file.ino) {
                 // A file that was open but deleted has no path, and neither has a lost one.
-                let path =
-                    manifest.as_ref().and_then(|it| first_path(&self.lookups, it, ino).ok()?);
+                let path = manifest
+                    .as_ref()
+                    .and_then(|manifest| first_path(&self.lookups, manifest, ino).ok()?);
                 let shown = path.as_ref().map_or_else(|| format!("inode {}", ino.0), plain);
-                let name = snapshot.as_str();
                 self.text += &format!("{shown} (in {}): {what}\n", plain(name));
+
                 let value = json!({"path": path, "ino": ino.0, "snapshot": name, "state": kind});
                 self.values.push(value);
             }
         }
+
         if files.has_more() {
             self.text += &format!("and more files: {what}\n");
             self.has_more = true;

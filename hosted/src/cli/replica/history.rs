@@ -1,7 +1,8 @@
 //! The history of a replica: clones of its image file, which no deletion on the source reaches.
 //!
 //! The file system that holds the image makes the clones, so they are no part of the format. Each
-//! is a whole replica, which can be mounted during updates, or cloned again and promoted.
+//! is a whole replica, which can be mounted during updates, or cloned again and promoted. See
+//! `docs/replica-history.md`.
 //!
 //! # Invariants
 //!
@@ -137,9 +138,12 @@ impl History {
     pub(super) fn keep(&self, fsid: u64, time_s: i64) -> Result<Option<PathBuf>, Failure> {
         let stored = self.stored_rules()?;
         let rules = self.options.rules(stored)?;
-        let (hour, period) = (time_s.div_euclid(HOUR_S), rules.period_hours());
+        let hour = time_s.div_euclid(HOUR_S);
+        let period = rules.period_hours();
         let existing = self.hours()?.into_iter().find(|other| other / period == hour / period);
-        existing.map(|hour| check_clone(&self.path(hour), fsid)).transpose()?;
+        if let Some(existing) = existing {
+            check_clone(&self.path(existing), fsid)?;
+        }
 
         let new = existing.is_none().then(|| self.path(hour));
         let cloned = new.as_deref().map_or(Ok(()), |path| self.clone_to(path));
@@ -175,7 +179,8 @@ impl History {
     }
 
     fn store_rules(&self, old: Rules, new: Rules) -> Result<(), Failure> {
-        let (path, text) = (self.rules_path(), format!("{new}\n"));
+        let path = self.rules_path();
+        let text = format!("{new}\n");
         if text == format!("{old}\n") {
             return Ok(());
         }
@@ -205,7 +210,10 @@ impl History {
 
         let mut hours = Vec::new();
         for entry in fs::read_dir(&self.dir).map_err(|error| self.failure(&error))? {
-            hours.extend(hour_in(&entry.map_err(|error| self.failure(&error))?.file_name()));
+            let entry = entry.map_err(|error| self.failure(&error))?;
+            if let Some(hour) = hour_in(&entry.file_name()) {
+                hours.push(hour);
+            }
         }
         hours.sort_unstable();
         Ok(hours)

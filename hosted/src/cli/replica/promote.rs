@@ -1,4 +1,7 @@
 //! `outrider replica promote`.
+//!
+//! After the loss of the source, a replica must become a volume. The command plans that, shows what
+//! would be lost, and writes the plan only if the options accept that. See `docs/replicas.md`.
 
 use super::{Owned, files};
 use crate::admin::age::Age;
@@ -69,17 +72,21 @@ pub(super) struct Options {
 
 fn parse_new_uuid(text: &str) -> Result<Uuid, String> {
     match text {
-        "random" => Ok(Builder::from_random_bytes(random().map_err(|it| it.what)?).into_uuid()),
+        "random" => {
+            Ok(Builder::from_random_bytes(random().map_err(|failure| failure.what)?).into_uuid())
+        }
         _ => parse_uuid(text),
     }
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Failure> {
-    let (path, addresses) = (&options.owned.replica, addresses(&options.voters)?);
+    let path = &options.owned.replica;
+    let addresses = addresses(&options.voters)?;
     let failed = |error: Error| explain(path, &error);
-    let mut locked = (!options.dry_run).then(|| Locked::take(path, false)).transpose()?;
+    let mut locked = if options.dry_run { None } else { Some(Locked::take(path, false)?) };
     let found = find(path)?.ok_or_else(|| no_replica(path))?;
     let base = *found.state.base().ok_or_else(|| failed(Error::NoState))?;
+
     let promotion = Promotion {
         voters: endpoints(&addresses, found.volume.settings().features)?,
         uuid: options.uuid.map(Uuid::into_bytes),
@@ -87,6 +94,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
         keep: options.keep.map_or(usize::MAX, NonZeroUsize::get),
     };
     check_twins(options, &found, &promotion)?;
+
     // The decision about losses is made below, after they have been shown.
     let inputs = outrider_repair::Options {
         accepts_unreadable: true,
@@ -94,26 +102,32 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
         drops_corrupt_snapshots: true,
         ..repair::options()?
     };
-    let (mut store, bar) = (scratch_file()?, RefCell::new(Progress::new()));
-    let (mut overlay, mut progress) =
-        (Overlay::new(&mut store), |it| bar.borrow_mut().show_bar(it));
+    let mut store = scratch_file()?;
+    let bar = RefCell::new(Progress::new());
+    let mut overlay = Overlay::new(&mut store);
+    let mut progress = |step| bar.borrow_mut().show_bar(step);
     let mut accepted = Ok(());
     let mut confirm = |report: &Report| {
         bar.borrow_mut().erase();
         accepted = accept(options, &found, report);
         accepted.is_ok()
     };
+
     let report = match &mut locked {
         None => {
             let mut device = DirectDevice::of_replica(path, Access::ReadOnly)?;
             let planned =
                 plan_promotion(&mut device, &mut overlay, (&promotion, &inputs), &mut progress);
+            // A dry run holds no lock.
             if find(path)?.is_none_or(|now| now.state.listed() != found.state.listed()) {
                 return Err(Failure::new(
                     "the replica was updated meanwhile; run the command again",
                 ));
             }
-            planned.inspect(|report| _ = confirm(report))
+            if let Ok(report) = &planned {
+                confirm(report);
+            }
+            planned
         }
         Some(Locked { device, .. }) => {
             let mut replica =
@@ -125,12 +139,15 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     };
     drop(bar);
     let report = accepted.and(report.map_err(failed))?;
+
     if !options.dry_run {
         repair::warn_of_avoided(path, &report.avoided);
         record_names(path, &addresses)?;
     }
+
     let verb = if options.dry_run { "can become" } else { "is now" };
-    let (name, time) = (plain(path.display()), show_time(report.live.unwrap_or(base).spec.time_s));
+    let name = plain(path.display());
+    let time = show_time(report.live.unwrap_or(base).spec.time_s);
     let inodes = plural(report.inodes, "inode");
     output::put(format!("{name} {verb} a volume with the state of {time}: {inodes}\n").as_bytes())
 }
@@ -138,9 +155,11 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
 /// Says which state becomes live, and how much time is lost with that.
 fn describe_live(found: &Found, live: &Snapshot) -> String {
     let age = Age::of_s(live.spec.time_s, now_s()).past().map_or("unknown time".into(), duration);
-    let lost = match found.state.record().is_final != 0 && found.state.base() == Some(live) {
-        true => "the volume was demoted with that state".to_owned(),
-        false => format!("any changes in the {age} since are lost"),
+    let is_final = found.state.record().is_final != 0 && found.state.base() == Some(live);
+    let lost = if is_final {
+        "the volume was demoted with that state".to_owned()
+    } else {
+        format!("any changes in the {age} since are lost")
     };
     let mut text = format!(
         "the files are those of the snapshot {}, of {}; {lost}\n",
@@ -183,11 +202,16 @@ fn accept(options: &Options, found: &Found, report: &Report) -> Result<(), Failu
 
 /// Refuses a volume that `UUID=` or `LABEL=` could not tell from another on this host.
 fn check_twins(options: &Options, found: &Found, promotion: &Promotion) -> Result<(), Failure> {
+    if options.force {
+        return Ok(());
+    }
+
     let changes = Changes { uuid: promotion.uuid, label: promotion.label, ..Changes::default() };
     let planned = found.volume.changed(&changes, [0; 32]).unwrap_or(found.volume);
-    let Some(twin) = (!options.force).then(|| twins(&planned)).and_then(|mut it| it.pop()) else {
+    let Some(twin) = twins(&planned).pop() else {
         return Ok(());
     };
+
     let what = format!(
         "{} has a volume with the same UUID or label, so servers and mounts could take one for the \
          other; detach or demote it, give the new volume others with -U and -L, or add -f",

@@ -1,5 +1,8 @@
 //! `outrider replica serve`.
 //!
+//! This is the far end of the pipe of `sync` and `verify`. It gives the protocol's [`Server`] the
+//! device of a volume that may be in use, and its snapshots. See `docs/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * The device is opened read-only, and not locked. The replica's last listing shows whether a
@@ -67,12 +70,16 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
             "this command talks to outrider replica sync, not to a terminal; with ssh, add -T",
         ));
     }
-    let own = |fd: &dyn AsFd| fd.as_fd().try_clone_to_owned().map(|it| Stream(it.into()));
+
+    let own = |fd: &dyn AsFd| fd.as_fd().try_clone_to_owned().map(|copy| Stream(copy.into()));
     let streams = own(&io::stdin()).and_then(|input| Ok((input, own(&io::stdout())?)));
-    let (input, mut output) = streams.map_err(|it| Failure::new(format!("cannot serve: {it}")))?;
+    let (input, mut output) =
+        streams.map_err(|error| Failure::new(format!("cannot serve: {error}")))?;
     // It may be no pipe, and a smaller one is only slower.
     let _ = fcntl_setpipe_size(&output.0, PIPE_BYTES);
-    let (mut input, mut server) = (BufReader::new(input), Server::new(&options.name));
+
+    let mut input = BufReader::new(input);
+    let mut server = Server::new(&options.name);
     let mut source = Source { options, device: None };
     let failed =
         |error| Failure::new(format!("cannot serve the replica {}: {error}", options.name));
@@ -141,7 +148,13 @@ fn listing(device: &Path) -> Result<Listing, Failure> {
         let newest = volume.device.volume_to_use()?;
         Ok(Listing::of_volume(&newest, &root, volume.snapshots(&root)?))
     };
-    (1..LIST_TRIES).fold(read(), |last, _| last.or_else(|_: Failure| read()))
+
+    for _ in 1..LIST_TRIES {
+        if let Ok(listing) = read() {
+            return Ok(listing);
+        }
+    }
+    read()
 }
 
 /// The device of the volume or the replica that `path` means.
@@ -154,7 +167,7 @@ fn served_device(path: &Path) -> Result<PathBuf, Failure> {
 /// The device of the volume that `path` means.
 fn device_of(path: &Path) -> Result<PathBuf, Failure> {
     let target = Target::find(path)?;
-    let is_image = || DeviceReader::open(path).and_then(|it| it.volume_or_spare()).is_ok();
+    let is_image = || DeviceReader::open(path).and_then(|image| image.volume_or_spare()).is_ok();
     if target.mounted.is_some() && path.is_file() && is_image() {
         return Err(Failure::new(format!(
             "{} is the image of one volume, and a file of another; specify a directory in a mount \
@@ -172,7 +185,8 @@ impl Served for Source<'_> {
             let listing = listing(&device)?;
             Ok((DirectDevice::open(&device, listing.volume(), Access::ReadOnly)?, listing))
         };
-        let (device, listing) = open(&self.options.path).map_err(|it: Failure| it.what)?;
+        let (device, listing) =
+            open(&self.options.path).map_err(|failure: Failure| failure.what)?;
         self.device = Some(Retrying::new(device));
         Ok(listing)
     }
@@ -187,15 +201,15 @@ impl Served for Source<'_> {
 
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {
         let Options { path, timeout, .. } = self.options;
-        for_replica::create(path, (name, token), *timeout).map_err(|it| it.what)
+        for_replica::create(path, (name, token), *timeout).map_err(|failure| failure.what)
     }
 
     fn hold(&mut self, snapshot: &Snapshot) -> Result<(), String> {
-        for_replica::hold(&self.options.path, snapshot).map_err(|it| it.what)
+        for_replica::hold(&self.options.path, snapshot).map_err(|failure| failure.what)
     }
 
     fn delete(&mut self, snapshot: &Snapshot) -> Result<(), String> {
-        for_replica::delete(&self.options.path, snapshot).map_err(|it| it.what)
+        for_replica::delete(&self.options.path, snapshot).map_err(|failure| failure.what)
     }
 
     fn note_attempt(&mut self, base: Option<&Snapshot>) {
@@ -212,7 +226,7 @@ impl Served for Source<'_> {
     }
 
     fn device(&mut self) -> Result<&mut dyn Device, String> {
-        match self.device.as_mut().filter(|it| !it.is_down()) {
+        match self.device.as_mut().filter(|device| !device.is_down()) {
             Some(device) => Ok(device),
             None => Err(format!("{}; see its system log", outrider_repair::Error::Outage)),
         }

@@ -1,4 +1,7 @@
 //! `outrider replica status`.
+//!
+//! The command reads only the replica, so it also works after the source is lost. Its table is made
+//! from the fields of the JSON report. See `docs/replicas.md`.
 
 use super::files::Report;
 use crate::admin::age::Age;
@@ -45,17 +48,15 @@ pub(super) fn dated_in_the_future(lead: Duration) -> String {
     )
 }
 
-/// Returns the exit code.
-pub(super) fn run(options: &Options) -> Result<u8, Failure> {
-    let path = &options.replica;
-    let Found { volume, state, has_bad_super, bad_files, .. } =
-        find(path)?.ok_or_else(|| no_replica(path))?;
-    let (record, base) = (state.record(), state.base().map(|it| &it.spec));
-    let age = base.map(|base| Age::of_s(base.time_s, now_s()));
-    let differing = state.differing_blocks();
-    let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
+/// The first reason for the exit code 1, if there is any. `age` is that of the replica's base.
+fn problem(
+    options: &Options,
+    age: Option<Age>,
+    has_bad_super: bool,
+    differing: u64,
+) -> Option<String> {
     let max_age = options.max_age.map(|max_s| Duration::from_secs(max_s.into()));
-    let problem = match age {
+    match age {
         None => Some("it has no complete state yet; run outrider replica sync".to_owned()),
         Some(_) if has_bad_super => {
             Some("its super block is bad; run outrider replica verify --fix".to_owned())
@@ -69,7 +70,21 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
             plural(differing, "differing block")
         )),
         Some(_) => None,
-    };
+    }
+}
+
+/// Returns the exit code.
+pub(super) fn run(options: &Options) -> Result<u8, Failure> {
+    let path = &options.replica;
+    let Found { volume, state, has_bad_super, bad_files, .. } =
+        find(path)?.ok_or_else(|| no_replica(path))?;
+    let record = state.record();
+    let base = state.base().map(|base| &base.spec);
+    let age = base.map(|base| Age::of_s(base.time_s, now_s()));
+    let differing = state.differing_blocks();
+    let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
+    let problem = problem(options, age, has_bad_super, differing);
+
     let time = |time_s: i64| match time_s {
         0 => Value::Null,
         _ if options.json => time_s.into(),
@@ -77,17 +92,17 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     };
     let mut files = Report::new(path, &volume)?;
     files.add(&bad_files.unwrap_or_default(), "bad", "has bad or doubtful data on the replica");
-    let names = Vec::from_iter(state.listed().iter().map(|it| it.spec.name.as_str()));
+    let names = Vec::from_iter(state.listed().iter().map(|snapshot| snapshot.spec.name.as_str()));
     let report = json!({
         "replica": path.display().to_string(),
         "problem": problem,
         "uuid": uuid(&volume).to_string(),
         "label": volume.label(),
-        "snapshot": base.map(|it| it.name.as_str()),
-        "created": base.map(|it| time(it.time_s)),
+        "snapshot": base.map(|base| base.name.as_str()),
+        "created": base.map(|base| time(base.time_s)),
         "behind_seconds": age.and_then(Age::past).map(|age| age.as_secs()),
         "snapshots": names,
-        "pending": state.pending().last().map(|it| it.spec.name.as_str()),
+        "pending": state.pending().last().map(|goal| goal.spec.name.as_str()),
         "bytes_left": bytes_left,
         "verified": time(record.verify.ended_s.get()),
         "blocks_differing": differing,
@@ -101,6 +116,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     if options.json {
         return output::show(&files.extend(report), true).map(|()| problem.is_some().into());
     }
+
     let field = |name: &str| report[name].as_str().map(plain);
     let at = |what: Option<String>, time| Some(format!("{}: {}", field(time)?, what?));
     let accepted = plural(record.accepted_blocks.get(), "bad block") + " of the source";
@@ -108,18 +124,12 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         Age::Past(age) => format!("{} behind", format_duration(age)),
         Age::Future(_) => "in the future".to_owned(),
     });
+    let snapshots =
+        field("snapshot").map(|newest| format!("{}, the newest is {newest}", names.len()));
     let rows = [
         ("volume", Some(format!("{} {}", uuid(&volume), plain(volume.label())))),
         ("state", at(state, "created")),
-        (
-            "snapshots",
-            Some(format!(
-                "{}, the newest is {}",
-                names.len(),
-                field("snapshot").unwrap_or_default()
-            ))
-            .filter(|_| base.is_some()),
-        ),
+        ("snapshots", snapshots),
         ("update", field("pending").map(|_| format!("{} left to fetch", size::show(bytes_left)))),
         ("verified", field("verified").or(Some("not completely".to_owned()))),
         ("accepted", at(Some(accepted), "accepted")),
@@ -127,6 +137,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         ("updated by", field("owner")),
         ("in use by", field("used_by")),
     ];
+
     let row = |(name, value): (&str, Option<String>)| Some(vec![format!("{name}:"), value?]);
     let verdict = problem.as_deref().unwrap_or("the replica has a complete state");
     let mut text = format!("{}: {verdict}\n", plain(path.display()));

@@ -1,5 +1,9 @@
 //! `outrider replica sync`.
 //!
+//! The command starts the way to the source, opens or creates the replica, and updates it. It often
+//! runs from a timer, where a failure is easily missed. So it opens the replica even if the source
+//! does not answer, to record that. See `docs/replicas.md`.
+//!
 //! # Invariants
 //!
 //! * No file is created, and no device overwritten, before the source has answered.
@@ -99,15 +103,17 @@ impl Options {
 /// Returns the exit code.
 pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let path = &options.owned.replica;
-    let is_missing = path.symlink_metadata().is_err_and(|it| it.kind() == ErrorKind::NotFound);
-    if is_missing && (!options.create || path.starts_with("/dev") && !path.starts_with("/dev/shm"))
-    {
+    let is_missing =
+        path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let is_device_name = path.starts_with("/dev") && !path.starts_with("/dev/shm");
+    if is_missing && (!options.create || is_device_name) {
         let instead = if options.create { "lsblk lists the devices" } else { "--create makes it" };
         return Err(Failure::new(format!("{} does not exist; {instead}", path.display())));
     }
     let history = options.history.history(path)?;
-    let mut locked = (!is_missing).then(|| Locked::take(path, false)).transpose()?;
+    let mut locked = if is_missing { None } else { Some(Locked::take(path, false)?) };
 
+    // A failure of the source stays in `listed` until the replica is open, and can record it.
     let mut connection = Connection::start(&options.source);
     let (mut remote, listed) = match &mut connection {
         Ok(connection) => {
@@ -120,6 +126,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     if let Ok(source) = &listed {
         check_outside(path, source)?;
     }
+
     let locked = match (&mut locked, &listed) {
         (Some(locked), _) => locked,
         (None, Ok(_)) => locked.insert(create_file(path)?),
@@ -139,6 +146,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         (Ok(None), _) => return Err(no_replica(path)),
         (Err(error), _) => return Err(explain(path, &error)),
     };
+
     // A claim may change the key by which the replica knows itself.
     if listed.as_ref().is_ok_and(|source| source.is_of(replica.volume())) {
         return Err(explain(path, &Error::Itself));
@@ -160,6 +168,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         replica.sync(remote.as_mut().expect("it has listed"), &source, how, &mut terminal)
     });
     drop(terminal);
+
     match (synced, &mut connection) {
         (Ok(synced), Ok(connection)) => {
             if !options.no_trim {
@@ -202,19 +211,23 @@ fn keep_history(
     })
 }
 
+/// The error, with the exit status of the command if that has broken the pipe.
 fn with_status(connection: &mut Result<Connection, Failure>, error: &Error) -> Error {
-    connection.as_mut().map_or_else(|_| error.clone(), |it| it.explain(error.clone()))
+    match connection {
+        Ok(connection) => connection.explain(error.clone()),
+        Err(_) => error.clone(),
+    }
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."))
+    path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."))
 }
 
 /// Fails for a file on the source, which each update would copy into itself.
 fn check_outside(path: &Path, source: &Listing) -> Result<(), Failure> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let around = Target::find(parent(&real));
-    let around = around.and_then(|it| DeviceReader::open(&it.device)?.volume_or_spare());
+    let around = around.and_then(|target| DeviceReader::open(&target.device)?.volume_or_spare());
     if around.is_ok_and(|volume| source.is_of(&volume)) {
         let name = path.display();
         return Err(Failure::new(format!(
@@ -249,15 +262,19 @@ fn create(options: &Options, device: &mut dyn Device, source: &Listing) -> Resul
         Ok(None) => check_empty(path).map(|()| None)?,
         Err(error) => return Err(explain(path, &error)),
     };
+
     let created = Replica::create(device, source, &this_host(source.volume())?);
     created.map_err(|error| explain(path, &error))?;
+
     if source.is_passive() {
         log::warn(
             "warning: the source is not in use, so this is a single copy that cannot follow it; a \
              further replica must follow the volume itself, with another --name",
         );
     }
-    overwritten.inspect(|what| log::warn(&format!("overwriting {what}")));
+    if let Some(what) = overwritten {
+        log::warn(&format!("overwriting {what}"));
+    }
     Ok(())
 }
 
@@ -266,7 +283,7 @@ fn check_empty(path: &Path) -> Result<(), Failure> {
     if reader.volume_or_spare().is_ok() {
         return Err(no_replica(path));
     }
-    if reader.blocks() == 0 && path.metadata().is_ok_and(|it| it.len() > 0) {
+    if reader.blocks() == 0 && path.metadata().is_ok_and(|file| file.len() > 0) {
         return Err(Failure::new(format!("{} is not empty; -f overwrites it", path.display())));
     }
     refuse_if_not_empty(&reader)
@@ -274,7 +291,8 @@ fn check_empty(path: &Path) -> Result<(), Failure> {
 
 /// Fails if the device holds the source, or another volume that may be in use. Names its volume.
 fn check_unused(path: &Path, source: &Listing) -> Result<Option<String>, Failure> {
-    let (reader, name) = (DeviceReader::open_with_retries(path)?, path.display());
+    let reader = DeviceReader::open_with_retries(path)?;
+    let name = path.display();
     match reader.find()? {
         Ok(found) if source.is_of(&found.volume) => {
             Err(Failure::new(format!("{name} is the source itself; specify another device")))
@@ -288,6 +306,7 @@ fn check_unused(path: &Path, source: &Listing) -> Result<Option<String>, Failure
     }
 }
 
+/// Prints the result of a successful update, and returns the exit code.
 fn report(
     options: &Options,
     replica: &Replica<'_>,
@@ -300,6 +319,7 @@ fn report(
     files.add(&synced.kept, "kept", "the source's data differs from the replica's older copy");
     files.add(&synced.corrected, "corrected", "bad on the replica, and corrected");
     files.add(&synced.accepted, "accepted", "copied with corrupt or unreadable data");
+
     if options.json {
         let report = json!({
             "replica": path.display().to_string(),
@@ -311,13 +331,15 @@ fn report(
         });
         output::show(&files.extend(report), true)?;
     } else {
-        let (name, time) = (plain(path.display()), show_time(base.time_s));
+        let name = plain(path.display());
+        let time = show_time(base.time_s);
         let received = size::show(connection.bytes_received);
         let kept = clone.map(|clone| format!("; kept as {}", plain(clone.display())));
         let kept = kept.unwrap_or_default();
         let end = format!("{name} has the state of {time}; received {received}{kept}\n");
         output::put((files.text().to_owned() + &end).as_bytes())?;
     }
+
     if let Age::Future(lead) = Age::of_s(base.time_s, now_s()) {
         log::warn(&format!("{}: {}", plain(path.display()), dated_in_the_future(lead)));
     }
@@ -340,17 +362,19 @@ fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error, is_passive:
             plain(error)
         ));
     }
+
     if let Error::BadData(bad) = error {
         let named = Report::new(path, replica.volume()).and_then(|mut files| {
             files.add(bad, "bad", "corrupt or unreadable on the source");
             let first = files.text().lines().next().unwrap_or_default();
             failure.what += &format!(". The first is {first}");
-            match options.json {
-                true => output::show(&files.extend(json!({})), true),
-                false => output::put(files.text().as_bytes()),
+            if options.json {
+                output::show(&files.extend(json!({})), true)
+            } else {
+                output::put(files.text().as_bytes())
             }
         });
-        named.unwrap_or_else(|it| log::warn(&it.what));
+        named.unwrap_or_else(|unnamed| log::warn(&unnamed.what));
     }
     record(replica, failure)
 }

@@ -10,14 +10,16 @@ use std::hash::{BuildHasher, RandomState};
 
 pub(super) struct Terminal {
     progress: Progress,
-    /// A hash with a random key, and its last input.
-    numbers: (RandomState, u64),
+    /// A hash with a random key, which makes each random number from the last.
+    hasher: RandomState,
+    last_number: u64,
 }
 
 impl Terminal {
     pub(super) fn new() -> Result<Terminal, Failure> {
-        let numbers = (RandomState::new(), u64::from_le_bytes(random()?));
-        Ok(Terminal { progress: Progress::new(), numbers })
+        let hasher = RandomState::new();
+        let last_number = u64::from_le_bytes(random()?);
+        Ok(Terminal { progress: Progress::new(), hasher, last_number })
     }
 }
 
@@ -27,8 +29,8 @@ impl Host for Terminal {
     }
 
     fn random(&mut self) -> u32 {
-        self.numbers.1 = self.numbers.0.hash_one(self.numbers.1);
-        self.numbers.1 as u32
+        self.last_number = self.hasher.hash_one(self.last_number);
+        self.last_number as u32
     }
 
     fn on_progress(&mut self, step: outrider_repair::Progress) {

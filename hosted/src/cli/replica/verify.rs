@@ -1,4 +1,5 @@
-//! `outrider replica verify`.
+//! `outrider replica verify`: the options, the report and the exit code of a comparison with the
+//! source. See `docs/replicas.md`.
 
 use super::Owned;
 use super::command::{self, Connection};
@@ -56,18 +57,22 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let replica = Replica::open(&mut device).map_err(|error| explain(path, &error))?;
     let mut replica = replica.ok_or_else(|| no_replica(path))?;
     claim(path, &mut replica, options.owned.fenced)?;
+
     let fix = match (options.fix, options.force) {
         (false, _) => Fix::No,
         (true, false) => Fix::Confirmed,
         (true, true) => Fix::Forced,
     };
     let how = VerifyOptions { fix, time_s: options.time_s.map(u64::from) };
-    let (mut connection, mut terminal) = (Connection::start(&options.source)?, Terminal::new()?);
+
+    let mut connection = Connection::start(&options.source)?;
+    let mut terminal = Terminal::new()?;
     let mut remote = Remote::new(&mut connection, random()?);
     let verified =
         remote.list().and_then(|source| replica.verify(&mut remote, &source, how, &mut terminal));
     drop(terminal);
     let verified = verified.map_err(|error| explain(path, &connection.explain(error)))?;
+
     report(options, &replica, &verified, fix)?;
     Ok(match verified {
         Verified { left: 1.., .. } => ERRORS_LEFT,
@@ -103,6 +108,7 @@ fn report(
         };
         files.add(found, kind, what);
     }
+
     let bytes = verified.blocks * BLOCK_BYTES as u64;
     if options.json {
         let report = json!({
@@ -115,20 +121,22 @@ fn report(
         });
         return output::show(&files.extend(report), true);
     }
+
     let mut text = files.text().to_owned();
     if verified.metadata_blocks > 0 {
         let what = if fix == Fix::No { "--fix corrects that" } else { "corrected" };
         let blocks = plural(verified.metadata_blocks, "bad block");
         text += &format!("the replica's metadata has {blocks}; {what}\n");
     }
-    let (name, compared) = (plain(path.display()), size::show(bytes));
-    let (left, fixed) = (plural(verified.left, "differing block"), verified.fixed);
+    let name = plain(path.display());
+    let compared = size::show(bytes);
+    let left = plural(verified.left, "differing block");
+    let fixed = verified.fixed;
     let rest = if verified.is_complete { "" } else { "; the pass is not complete" };
     text += &format!("{name}: compared {compared}: {left}, {fixed} corrected{rest}\n");
-    if let earlier @ 1.. = replica.state().differing_blocks()
-        && verified.left == 0
-        && options.time_s.is_some()
-    {
+
+    let earlier = replica.state().differing_blocks();
+    if earlier > 0 && verified.left == 0 && options.time_s.is_some() {
         let blocks = plural(earlier, "differing block");
         text += &format!("an earlier run has left {blocks}; a run without --for names the files\n");
     }
