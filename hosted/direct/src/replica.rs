@@ -1,5 +1,9 @@
 //! Replicas: passive devices that have the blocks of a volume's snapshots, at the same addresses.
 //!
+//! A volume has one copy of its data, so a lost device or site needs a second one. The blocks of a
+//! snapshot never change, so they can be copied while the volume is in use, and an update needs
+//! only those that are new. After a disaster, *promotion* makes the replica a volume.
+//!
 //! A snapshot *reaches* the nodes of its manifest, its runs and its written extents. A replica
 //! *lists* its complete snapshots, and the newest of them is its *base*.
 //! `docs/internals/storage/replicas.md` has the reasons.

@@ -545,6 +545,8 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
 
     /// Lists the pending snapshots that the source still has, and has it delete the old base.
     fn list(&mut self, goal: Option<&Snapshot>, synced: &mut Synced) -> Result<(), Error> {
+        assert!(self.writer.is_decided(), "no snapshot is listed while its blocks are held back");
+
         // A snapshot that has expired meanwhile may have been read after its blocks were reused.
         let source = self.replica.list(self.remote)?;
         let now_s = self.host.now_s();

@@ -80,6 +80,11 @@ impl<'d> Writer<'d> {
         self.kept.is_empty() && self.undecided.is_empty()
     }
 
+    /// Whether every block that was held back has been kept or written.
+    pub(super) fn is_decided(&self) -> bool {
+        self.undecided.is_empty()
+    }
+
     /// Writes the source's new blocks, and holds back the old ones that differ. Adds the blocks
     /// that it changes to `copied`, which costs a read.
     pub(super) fn write(
@@ -213,6 +218,7 @@ impl<'d> Writer<'d> {
             return Ok(false);
         };
 
+        assert!(is_theirs_sound || !(is_mine_sound || may_be_good), "the better copy wins");
         if is_reached {
             self.corrected.insert(block);
         }
