@@ -1,7 +1,11 @@
 //! The lock client: the locks granted to this client, the operations that use them, and revocation.
 //!
-//! A granted lock is kept until the server revokes it, or until it is the oldest of too many idle
-//! locks. Revocation has phases. Asterisks mark the work of the owner, the client's `Mount`:
+//! A mount may cache and change only what its cluster locks cover. Asking the leader for each
+//! operation would be slow, so a granted lock is kept until the server revokes it, or until it is
+//! the oldest of too many idle locks. An operation's use of a lock, or its wait for one, is a
+//! *hold*. `docs/internals/routes.md` follows a grant and a revocation through all files.
+//!
+//! Revocation has phases. Asterisks mark the work of the owner, the client's `Mount`:
 //!
 //! ```text
 //!         acquire           Grant                      Revoke
@@ -67,6 +71,7 @@ mod narrowing;
 pub mod pages;
 pub mod pauses;
 mod reload;
+mod revocation;
 mod trace;
 
 pub use limits::{Limits, LimitsError};
@@ -241,7 +246,8 @@ impl Lock {
     fn admits(&self, wanted: Mode, class: Class) -> bool {
         let reads_pages = class == Class::Pages;
         mutant!(PagesReadInInvalidation => let reads_pages = false);
-        let drained = match self.revoke {
+
+        let usable = match self.revoke {
             None => self.mode,
             Some(Revoke { to, phase, .. }) => match phase {
                 Phase::Grace { .. } => self.mode,
@@ -251,8 +257,9 @@ impl Lock {
                 Phase::Drain { .. } | Phase::DropItems => to,
             },
         };
-        mutant!(WritersAdmittedAfterPause => return drained.covers(wanted));
-        drained.covers(wanted) && !(self.predates_pause && wanted.writes())
+
+        mutant!(WritersAdmittedAfterPause => return usable.covers(wanted));
+        usable.covers(wanted) && !(self.predates_pause && wanted.writes())
     }
 
     fn has_waiting_writer(&self) -> bool {
@@ -265,7 +272,9 @@ impl Lock {
         for mode in Mode::USED {
             for class in [Class::Ordinary, Class::Pages] {
                 let waiting = self.waiting[mode.index()][class as usize];
-                count += if waiting > 0 && self.admits(mode, class) { waiting } else { 0 };
+                if waiting > 0 && self.admits(mode, class) {
+                    count += waiting;
+                }
             }
         }
         count
@@ -290,24 +299,32 @@ impl Lock {
         mutant!(GraceExtended => let until = Instant(u64::MAX));
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
         mutant!(GraceEndsBeforeReplyApplied => return end);
-        self.revoke
-            .map_or(end, |revoke| end.max(revoke.barrier_until.min(self.entries_cached_until(to))))
+
+        // The reply barrier must pass too, unless the dentries expire first.
+        let Some(revoke) = self.revoke else { return end };
+        end.max(revoke.barrier_until.min(self.entries_cached_until(to)))
     }
 
     /// The mode to request for the waiters. It covers at least the first.
     fn needs(&self, first: Mode) -> Mode {
-        let writes = self.has_waiting_writer() || self.history.expects_write();
-        let combined = if first == Mode::Read && writes { Mode::Write } else { first };
         // If the held mode covers it, the waiter waits for the lease or for a revoke to end.
-        if self.mode.covers(first) { Mode::Null } else { combined }
+        if self.mode.covers(first) {
+            return Mode::Null;
+        }
+
+        // One request for writing saves the upgrade that would follow.
+        let writes = self.has_waiting_writer() || self.history.expects_write();
+        if first == Mode::Read && writes { Mode::Write } else { first }
     }
 
+    /// Whether it is held, and nothing uses it or happens to it.
     fn is_idle(&self) -> bool {
         let quiet =
             self.revoke.is_none() && self.requested == Mode::Null && self.server_mode == self.mode;
         quiet && self.mode != Mode::Null && !self.is_used() && self.waiters.is_empty()
     }
 
+    /// Whether its slot can be freed.
     fn is_unused(&self) -> bool {
         let null = [self.mode, self.server_mode, self.requested] == [Mode::Null; 3];
         null && self.revoke.is_none() && !self.is_used() && self.waiters.is_empty()
@@ -517,6 +534,8 @@ impl<'m> LockClient<'m> {
     ) -> Result<Acquired, Refused> {
         assert!(mode != Mode::Null, "the null mode cannot be acquired");
         self.grow_ops(op);
+
+        // An earlier attempt of the operation may have asked for this lock.
         if let Some(index) = self.find_hold(op, &name) {
             let hold = self.holds[index as usize];
             match hold.state {
@@ -533,6 +552,8 @@ impl<'m> LockClient<'m> {
                 HoldState::Free | HoldState::Waiting | HoldState::Starved => {}
             }
         }
+
+        // Every new hold waits at first. If the lock admits it, that ends in `queue_hold`.
         self.cancel_wait(now, op);
         let index = self.free_hold(op).ok_or(Refused::Holds)?;
         let hold = Hold { state: HoldState::Starved, name, lock: NONE, mode, class };
@@ -545,6 +566,8 @@ impl<'m> LockClient<'m> {
         if self.ops[op.0 as usize].waits != NONE {
             return Ok(Acquired::Waiting);
         }
+
+        // The caller learns that from the result, so `poll_ready` must not report it too.
         self.ready.exclude(&mut self.in_ready, op.0);
         let lock = self.holds[index as usize].lock;
         Ok(Acquired::Held { refresh: self.locks[lock as usize].refresh })
@@ -596,54 +619,6 @@ impl<'m> LockClient<'m> {
         self.histories.note_commit(took, &self.limits);
     }
 
-    /// Transactions up to this one are durable.
-    pub fn on_durable(&mut self, now: Instant, seq: Seq) {
-        self.durable = self.durable.max(seq);
-        let mut next = self.revoking.front();
-        while let Some(slot) = next {
-            next = List::next(&self.in_revoking, slot);
-            // Anything still dirty was dirtied after the transaction began, and needs another.
-            if let Some(Revoke { phase: Phase::Drain { notified }, .. }) =
-                &mut self.locks[slot as usize].revoke
-            {
-                *notified = false;
-            }
-            self.advance(now, slot);
-        }
-        self.trim(now);
-    }
-
-    /// Completes [`Action::DropItems`]. If the pass was disturbed, the action is issued again.
-    pub fn items_dropped(&mut self, now: Instant, name: &LockName) {
-        let Some(slot) = self.table.find(name) else { return };
-        let is_issued = !self.in_actions[slot as usize].is_listed();
-        let lock = &mut self.locks[slot as usize];
-        let dirty = lock.is_dirty(self.durable);
-        let Some(revoke) = &mut lock.revoke else { return };
-        if revoke.phase != Phase::DropItems || !is_issued {
-            return;
-        }
-        if revoke.disturbed || dirty {
-            revoke.disturbed = false;
-            revoke.pass += 1;
-            revoke.phase = Phase::Drain { notified: false };
-        } else {
-            lock.mode = revoke.to;
-            lock.revoke = None;
-            if lock.mode == Mode::Null {
-                lock.history.end_holding_period();
-                lock.predates_pause = false;
-            }
-            if !lock.mode.reads() {
-                lock.cached = CachedState::NONE;
-            }
-            self.revoking.remove(&mut self.in_revoking, slot);
-        }
-        self.trace_phase(now, slot);
-        self.advance(now, slot);
-        self.trim(now);
-    }
-
     /// Handles the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         let mut next = self.timed.front();
@@ -666,38 +641,6 @@ impl<'m> LockClient<'m> {
             .iter(&self.in_timed)
             .filter_map(|slot| self.next_time(&self.locks[slot as usize]));
         times.min()
-    }
-
-    /// The lock's next timer.
-    fn next_time(&self, lock: &Lock) -> Option<Instant> {
-        match lock.revoke {
-            Some(Revoke { phase: Phase::Grace { until }, to, .. }) => {
-                Some(lock.grace_end(until, to, self.histories.linger(lock, &self.limits)))
-            }
-            Some(Revoke { phase: Phase::AwaitEntries, to, .. }) => {
-                Some(lock.entries_cached_until(to))
-            }
-            Some(Revoke { phase: Phase::Drain { .. }, to, .. })
-                if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
-            {
-                (!lock.has_acls_beyond(to)).then(|| lock.cached_until(to))
-            }
-            Some(_) | None => lock.retry_at,
-        }
-    }
-
-    /// The owner's next action.
-    pub fn poll_action(&mut self) -> Option<Action> {
-        let slot = self.actions.pop_front(&mut self.in_actions)?;
-        let name = self.table.name(slot).expect("the lock is being revoked");
-        let revoke = self.locks[slot as usize].revoke.expect("the lock is being revoked");
-        match revoke.phase {
-            Phase::Drain { .. } => Some(Action::MakeDurable { name }),
-            Phase::DropItems => Some(Action::DropItems { name, to: revoke.to, pass: revoke.pass }),
-            Phase::Grace { .. } | Phase::InvalidatePages | Phase::AwaitEntries => {
-                unreachable!("this phase has no action")
-            }
-        }
     }
 
     /// All locks, for status.
@@ -727,44 +670,6 @@ impl<'m> LockClient<'m> {
         self.table.used()
     }
 
-    /// Starts a revocation, or lowers the target mode of one in progress.
-    fn start_revoke(&mut self, now: Instant, slot: u32, to: Mode, phase: Phase) {
-        let lock = &mut self.locks[slot as usize];
-        let barrier_until = lock.entries_cached_until(to);
-        match &mut lock.revoke {
-            Some(revoke) => {
-                if !to.covers(revoke.to) {
-                    (revoke.to, revoke.barrier_until) = (to, barrier_until);
-                    revoke.disturbed = true;
-                }
-            }
-            None => {
-                lock.revoke = Some(Revoke {
-                    to,
-                    phase,
-                    pass: 0,
-                    disturbed: false,
-                    barrier_until,
-                    idle_ms: 0,
-                });
-                self.revoking.push_back(&mut self.in_revoking, slot);
-                self.trace_phase(now, slot);
-            }
-        }
-        self.advance(now, slot);
-    }
-
-    /// Lets the grace period of a lock that is being revoked last at most this much longer.
-    pub fn shorten_grace(&mut self, now: Instant, name: &LockName, most: Duration) {
-        let Some(slot) = self.table.find(name) else { return };
-        if let Some(Revoke { phase: Phase::Grace { until }, .. }) =
-            &mut self.locks[slot as usize].revoke
-        {
-            *until = now.plus(most).min(*until);
-            self.advance(now, slot);
-        }
-    }
-
     /// Starts to release the longest idle lock, if any.
     fn release_idle(&mut self, now: Instant) {
         if let Some(slot) = self.idle.front() {
@@ -772,84 +677,41 @@ impl<'m> LockClient<'m> {
         }
     }
 
-    /// Advances through as many phases as possible, then admits the admissible waiters.
-    fn advance(&mut self, now: Instant, slot: u32) {
-        while let Some(phase) = self.next_phase(now, slot) {
-            let revoke = self.locks[slot as usize].revoke;
-            if revoke.is_some_and(|revoke| revoke.phase == Phase::AwaitEntries) {
-                self.end_entry_invalidation(now, slot);
-            }
-            let lock = &mut self.locks[slot as usize];
-            let revoke = lock.revoke.as_mut().expect("it has a next phase");
-            (revoke.phase, revoke.idle_ms) = (phase, 0);
-            match phase {
-                Phase::Grace { .. } | Phase::AwaitEntries | Phase::Drain { notified: false } => {}
-                Phase::InvalidatePages => {
-                    self.actions.exclude(&mut self.in_actions, slot);
-                }
-                Phase::Drain { notified: true } => {
-                    self.actions.include(&mut self.in_actions, slot);
-                }
-                Phase::DropItems => {
-                    revoke.disturbed = false;
-                    self.actions.include(&mut self.in_actions, slot);
-                }
-            }
-            self.trace_phase(now, slot);
-        }
-        self.admit_waiters(now, slot);
-        self.relist(slot);
-    }
-
-    fn next_phase(&self, now: Instant, slot: u32) -> Option<Phase> {
-        let lock = &self.locks[slot as usize];
-        let Revoke { to, phase, .. } = lock.revoke?;
-        let used = lock.users_beyond(to);
-        match phase {
-            Phase::Grace { until } => {
-                let linger = self.histories.linger(lock, &self.limits);
-                (now >= lock.grace_end(until, to, linger)).then_some(Phase::InvalidatePages)
-            }
-            Phase::InvalidatePages => (!lock.pages.are_beyond(to)).then_some(Phase::AwaitEntries),
-            Phase::AwaitEntries => {
-                (now >= lock.entries_cached_until(to)).then_some(Phase::Drain { notified: false })
-            }
-            // `to` was lowered since.
-            Phase::Drain { .. } if lock.pages.are_beyond(to) => Some(Phase::InvalidatePages),
-            Phase::Drain { .. } if used => None,
-            Phase::Drain { .. } if !lock.is_dirty(self.durable) => {
-                let over = now >= lock.cached_until(to) && !lock.has_acls_beyond(to);
-                over.then_some(Phase::DropItems)
-            }
-            Phase::Drain { notified } => (!notified).then_some(Phase::Drain { notified: true }),
-            Phase::DropItems => None,
-        }
-    }
-
     /// Admits all admissible waiters of the lock.
     fn admit_waiters(&mut self, now: Instant, slot: u32) {
         let lock = &self.locks[slot as usize];
-        let Some(last) = lock.waiters.back().filter(|_| !self.is_suspended(now)) else { return };
+        let Some(last) = lock.waiters.back() else { return };
+        if self.is_suspended(now) {
+            return;
+        }
+
         // Neither a new waiter nor one that passes the others causes a walk over the queue.
-        let (mut left, last_hold) = (lock.admissible(), &self.holds[last as usize]);
+        let mut left = lock.admissible();
+        let last_hold = &self.holds[last as usize];
         let is_only_last = left == 1 && lock.admits(last_hold.mode, last_hold.class);
         let mut next = if is_only_last { Some(last) } else { lock.waiters.front() };
-        while let Some(index) = next.filter(|_| left > 0) {
+
+        while left > 0
+            && let Some(index) = next
+        {
             next = List::next(&self.in_waiters, index);
             let Hold { mode, class, .. } = self.holds[index as usize];
             let lock = &mut self.locks[slot as usize];
             if !lock.admits(mode, class) {
                 continue;
             }
+
             left -= 1;
             lock.users[mode.index()] += 1;
             lock.history.on_admitted(mode);
             if class == Class::Pages {
                 lock.pages.begin_read(mode);
             }
+
             let hold = self.holds[index as usize];
             self.unqueue_hold(index);
             self.holds[index as usize] = Hold { state: HoldState::Using, ..hold };
+
             let op = index / self.limits.holds_per_op;
             self.ops[op as usize].result = Ok(());
             self.ready.include(&mut self.in_ready, op);
@@ -864,6 +726,7 @@ impl<'m> LockClient<'m> {
         let idle = lock.is_idle();
         let timed = !is_removable && self.next_time(lock).is_some();
         let must_invalidate = lock.needs_invalidation() || lock.pages_due().is_some();
+
         let lists = [
             (&mut self.outbox, &mut *self.in_outbox, due),
             (&mut self.idle, &mut *self.in_idle, idle),
@@ -877,6 +740,7 @@ impl<'m> LockClient<'m> {
                 list.exclude(links, slot);
             }
         }
+
         if is_removable {
             if let Some(name) = self.table.name(slot) {
                 self.histories.save(name, &self.locks[slot as usize]);
@@ -890,12 +754,14 @@ impl<'m> LockClient<'m> {
     /// free slots to such operations.
     fn trim(&mut self, now: Instant) {
         loop {
-            let wanting = self.starved.len() > self.revoking.len();
-            let room = self.table.used() < self.table.slots();
-            if let Some(index) = self.starved.front().filter(|_| room) {
+            // Each lock that is being revoked may free a slot.
+            let lacks_slots = self.starved.len() > self.revoking.len();
+            let has_free_slot = self.table.used() < self.table.slots();
+
+            if has_free_slot && let Some(index) = self.starved.front() {
                 self.starved.remove(&mut self.in_waiters, index);
                 assert!(self.queue_hold(now, index), "the table has a free slot");
-            } else if (self.idle.len() > self.limits.idle || wanting) && !self.idle.is_empty() {
+            } else if (self.idle.len() > self.limits.idle || lacks_slots) && !self.idle.is_empty() {
                 self.release_idle(now);
             } else {
                 return;
@@ -911,9 +777,11 @@ impl<'m> LockClient<'m> {
             return false;
         };
         self.grow_locks(slot);
+
         let hold = &mut self.holds[index as usize];
         hold.state = HoldState::Waiting;
         hold.lock = slot;
+
         let lock = &mut self.locks[slot as usize];
         if lock.is_unused() {
             self.histories.restore(now, &name, lock);
@@ -921,6 +789,7 @@ impl<'m> LockClient<'m> {
         self.histories.on_arrival(now, lock, mode, &self.limits);
         lock.waiters.push_back(&mut self.in_waiters, index);
         lock.waiting[mode.index()][class as usize] += 1;
+
         self.advance(now, slot);
         true
     }
@@ -941,6 +810,7 @@ impl<'m> LockClient<'m> {
         self.ops[(index / self.limits.holds_per_op) as usize].waits = NONE;
     }
 
+    /// Ends a hold in any state. A revoke may have waited for that.
     fn drop_hold(&mut self, now: Instant, index: u32) {
         let Hold { state, lock: slot, mode, class, .. } = self.holds[index as usize];
         match state {

@@ -1,5 +1,10 @@
 //! The edits of one change: collected during planning, then applied atomically.
 //!
+//! One operation changes several items, such as an inode, its extents and its index entries, and no
+//! transaction may have only some of them. But an operation can stop at any read. So it collects
+//! its edits here, where they have no effect, and the next attempt begins again with none. See
+//! "Operations are atomic" in `docs/internals/README.md`.
+//!
 //! # Invariants
 //!
 //! * Each key is edited once.
@@ -41,6 +46,7 @@ pub const fn change_needs() -> Needs {
     Needs { items: EDITS_MAX as u32, value_bytes: BYTES_MAX as u32 }
 }
 
+/// The kinds of [`Edit`]. A *blind* one does not read the item first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Create,
@@ -54,6 +60,7 @@ enum Kind {
 struct Entry {
     kind: Kind,
     key: Key,
+    /// The place of the value in [`Changes::bytes`].
     at: u32,
     len: u32,
 }
@@ -104,7 +111,7 @@ impl<'m> Changes<'m> {
         self.waiting = Waiting::All;
     }
 
-    /// The same only for the writes that are not redirected.
+    /// Has writes to this file wait until the change is durable, unless they are redirected.
     pub(super) fn make_pending_in_place(&mut self, ino: Ino) {
         if !self.pending.contains(&ino) {
             self.pending.push(ino).expect("a change concerns the data of at most two files");
@@ -115,6 +122,7 @@ impl<'m> Changes<'m> {
         self.bytes[self.len..self.len + value.len()].copy_from_slice(value);
         let entry = Entry { kind, key, at: self.len as u32, len: value.len() as u32 };
         self.len += value.len();
+
         debug_assert!(self.entries.iter().all(|entry| entry.key != key));
         let added = self.entries.push(entry);
         assert!(added.is_ok(), "a change has at most EDITS_MAX edits");
@@ -172,7 +180,8 @@ impl<'m> Changes<'m> {
 
     /// Creates an extent item, or replaces it if it `existed`.
     pub(super) fn put_extent(&mut self, ino: Ino, extent: &FileExtent, existed: bool) {
-        let (key, value) = (Key::extent(ino, extent.last), extent.emit());
+        let key = Key::extent(ino, extent.last);
+        let value = extent.emit();
         let kind = if existed { Kind::Replace } else { Kind::Create };
         self.add(kind, key, value.as_bytes());
     }
@@ -198,6 +207,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         inode.meta_seq = self.cx.feed_seq;
         inode.data_seq = self.cx.feed_seq;
         let inode = self.charge(None, inode);
+
         let changes = &mut self.fs.changes;
         changes.create(Key::inode(ino), inode.emit().as_bytes());
         changes.create_blind(Key::meta_seq(inode.meta_seq, ino));
@@ -212,6 +222,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut new = self.charge(Some(old), new);
         let seq = self.cx.feed_seq;
         let changes = &mut self.fs.changes;
+
+        // The inode names its index entries, so they can be moved without being read.
         if old.meta_seq != seq {
             changes.create_blind(Key::meta_seq(seq, ino));
             changes.delete_blind(Key::meta_seq(old.meta_seq, ino));
@@ -220,6 +232,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             changes.create_blind(Key::data_seq(seq, ino));
             changes.delete_blind(Key::data_seq(old.data_seq, ino));
         }
+
         changes.versions.extend(NewVersion::of(ino, old, &new));
         new.meta_seq = seq;
         if data {
@@ -236,13 +249,15 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// The effect of the collected edits, judged by the bytes added and removed. A change that
     /// writes more than a block counts as growth, so that deletes never need much space at a time.
     pub(super) fn effect(&mut self) -> Result<Effect, Stop> {
-        let (mut added, mut removed) = (0, 0);
+        let mut added = 0;
+        let mut removed = 0;
         for at in 0..self.fs.changes.entries.len() {
             let Entry { kind, key, len, .. } = self.fs.changes.entries[at];
             // A counter nearly always replaces an earlier version.
             if key.is_quota() || ItemKey::parse(&key).is_ok_and(|key| Figure::of(&key).is_some()) {
                 continue;
             }
+
             if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace) {
                 added += ITEM_BYTES + len as usize;
             }
@@ -254,16 +269,15 @@ impl OpAttempt<'_, '_, '_, '_> {
                 }
             };
         }
+
         Ok(if added > removed.min(BLOCK_BYTES) { Effect::Grows } else { Effect::Frees })
     }
 
     /// Waits for a loan of blocks for runs, or fails if there is no space for such a change.
     fn want_runs(&mut self, effect: Effect) -> Stop {
         let task = &mut *self.task;
-        match self.cx.blocks.runs.want(effect, &mut task.needs_since, &mut task.attempts) {
-            true => OpError::NoSpace.into(),
-            false => Wait::Blocks.into(),
-        }
+        let is_full = self.cx.blocks.runs.want(effect, &mut task.needs_since, &mut task.attempts);
+        if is_full { OpError::NoSpace.into() } else { Wait::Blocks.into() }
     }
 
     /// Waits until changes of this effect are admitted.
@@ -273,11 +287,13 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// As [`apply`](Self::apply). `effect` is given where the size of the edits does not show it.
     pub(super) fn apply_as(&mut self, effect: Option<Effect>) -> Result<(), Stop> {
-        let effect_of = |run: &mut Self| effect.map_or_else(|| run.effect(), Ok);
+        // Judging the effect reads items, so that is done only when space is short.
+        let effect_of = |attempt: &mut Self| effect.map_or_else(|| attempt.effect(), Ok);
         if !self.cx.blocks.runs.admits(Effect::Grows) {
             let effect = effect_of(self)?;
             self.await_admission(effect)?;
         }
+
         match self.apply_admitted() {
             // Nothing is dirty, so no commit would help: the blocks for runs are too few for this
             // change.
@@ -299,9 +315,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
+    /// Plans the edits in the item cache, and applies them.
     fn apply_admitted(&mut self) -> Result<(), Stop> {
         self.reserve_pending(self.fs.changes.pending.len())?;
         self.put_counters()?;
+
         // Built in place: moving the vector would copy its full capacity.
         let mut edits = Vec::<_, EDITS_MAX>::new();
         edits.extend(self.fs.changes.edits());
@@ -320,8 +338,16 @@ impl OpAttempt<'_, '_, '_, '_> {
                 Err(items::Stop::Fail(_)) => return Err(OpError::Io.into()),
             }
         };
+
+        // From here on, nothing stops.
         self.cx.items.apply(plan, &edits);
         drop(edits);
+        self.on_applied();
+        Ok(())
+    }
+
+    /// Records what follows from the edits that have just been applied.
+    fn on_applied(&mut self) {
         self.record_charges();
         while let Some(version) = self.fs.changes.versions.pop() {
             self.fs.unchanged.on_changed(self.task, version);
@@ -329,6 +355,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         while let Some(ino) = self.fs.changes.pending.pop() {
             self.note_pending(ino, self.fs.changes.waiting);
         }
+
+        // A dirty lock is not released before this transaction is durable.
         for entry in self.fs.changes.entries.iter().filter(|entry| !entry.key.is_quota()) {
             let name = LockName::covering(&entry.key).expect("other items are under a lock");
             let is_inode = matches!(name.scope(), Scope::Group(_));
@@ -336,9 +364,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             assert!(self.task.held.contains(&name), "the task holds the lock of each edited key");
             self.cx.locks.mark_dirty(&name, self.cx.seq);
         }
+
         self.fs.needed_for_data = self.cx.items.edits();
         self.task.changed = true;
-        (self.task.needs_since, self.task.attempts) = (None, Attempts::default());
-        Ok(())
+        self.task.needs_since = None;
+        self.task.attempts = Attempts::default();
     }
 }

@@ -1,6 +1,12 @@
 //! File data operations: block mapping, writes and size changes.
 //!
-//! A write takes up to [`IO_RANGES_MAX`] ranges at a time through these states:
+//! The core decides where a write goes, but never sees its bytes. It answers with a *transfer*, a
+//! list of ranges on the device. The platform writes those, and runs the operation again. Each such
+//! run is an *attempt*, which starts from the top, so the task records how far it has come.
+//! `docs/internals/routes.md` follows a write through all files.
+//!
+//! A crash can come between any two steps, and must never show blocks that were not written. So a
+//! write takes up to [`IO_RANGES_MAX`] ranges at a time through these states:
 //!
 //! ```text
 //!   hole --allocate--> reserved --Step::Transfer--> (on the device) --written--> data
@@ -72,6 +78,7 @@ struct Write {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
+    /// Hands these ranges to the platform. The attempt must end with the returned stop.
     pub(super) fn start_transfer(
         &mut self,
         (ino, inode): (Ino, &Inode),
@@ -86,11 +93,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                 || mutant::is_any_active(),
             "no task writes to a pending file"
         );
+
         let file_bytes = inode.size;
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
+
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         self.task.has_begun_read |= direction == Direction::Read;
+
         let epochs = self.transfer_epochs((ino, inode), direction.reads());
         let copy = self.fs.redirects.copy(self.cx.op);
         let mut transfer =
@@ -117,9 +127,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         if len > IO_BYTES_MAX {
             return Err(OpError::Invalid.into());
         }
+
         let mut inode = self.lock_for_write(ino, at, len)?;
         let bytes = self.bytes_to_write(&inode, at, len)?;
-        let mut write = Write {
+        let write = Write {
             ino,
             handle,
             usage: if bytes.start < inode.size { DataUse::Overwrite } else { DataUse::Growth },
@@ -129,44 +140,58 @@ impl OpAttempt<'_, '_, '_, '_> {
             clear_setid,
         };
         self.require_online(ino, &inode, WaitKind::Write)?;
-        if write.may_be_short {
-            self.prepare_write(&write, &mut inode)?;
-            return self.transfer_write(&write, &inode);
-        }
 
-        // A write-back reports the stores that it cannot write, after it has written the others.
+        if !write.may_be_short {
+            return self.write_back_stores(write, &mut inode);
+        }
+        self.prepare_write(&write, &mut inode)?;
+        self.transfer_write(&write, &inode)
+    }
+
+    /// Writes the dirty pages of a mapping. If some lie beside bad data, it writes the others, and
+    /// then fails.
+    fn write_back_stores(&mut self, mut write: Write, inode: &mut Inode) -> Result<(), Stop> {
         let stored = write.bytes.clone();
         if !stored.is_empty() {
-            write.bytes = self.without_bad_edges((ino, &inode), &stored)?;
+            write.bytes = self.without_bad_edges((write.ino, inode), &stored)?;
         }
+
         if !write.bytes.is_empty() {
-            self.prepare_write(&write, &mut inode)?;
-            self.transfer_write(&write, &inode)?;
+            self.prepare_write(&write, inode)?;
+            self.transfer_write(&write, inode)?;
         }
         if write.bytes == stored { Ok(()) } else { Err(OpError::Io.into()) }
     }
 
     /// Claims and locks a file for a write, and returns its inode.
     fn lock_for_write(&mut self, ino: Ino, at: WriteAt, len: u32) -> Result<Inode, Stop> {
+        // The claim orders this client's tasks, and the lock orders the clients.
         match at {
             WriteAt::Offset(at) => {
-                self.claim_past(ino, true, self.fs.last_transfers.count_disjoint(ino, at, len))?;
+                let disjoint = self.fs.last_transfers.count_disjoint(ino, at, len);
+                self.claim_past(ino, true, disjoint)?;
             }
             WriteAt::End | WriteAt::Mapped(_) => self.claim(ino, true)?,
             WriteAt::Disk(at) => self.claim_disk(ino, at, len)?,
         }
         self.lock_inodes(&[(ino, Mode::Write)])?;
-        // A dirty page was read under this grant, while the file was not retained.
-        if !matches!(at, WriteAt::Mapped(_))
-            || !self.cx.locks.may_have_dirty_pages(&self.cx.locks.lock_of(ino))
-        {
+
+        // An evicted client may still write to a retained file. But a dirty page was read under
+        // this grant, while the file was not retained.
+        let is_write_back = matches!(at, WriteAt::Mapped(_));
+        let is_of_this_grant =
+            is_write_back && self.cx.locks.may_have_dirty_pages(&self.cx.locks.lock_of(ino));
+        if !is_of_this_grant {
             self.await_fence(ino)?;
         }
-        match at {
-            // A revoke waits for write-back.
-            WriteAt::Mapped(_) => self.finish_truncation(ino)?,
-            _ => self.finish_earlier_truncation(ino)?,
+
+        if is_write_back {
+            // A revoke waits for write-back, so that must not pause for a revoke.
+            self.finish_truncation(ino)?;
+        } else {
+            self.finish_earlier_truncation(ino)?;
         }
+
         let inode = self.file(ino)?;
         self.task.file_state = Some((&inode).into());
         Ok(inode)
@@ -179,6 +204,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         } else {
             may_alter(inode)?;
         }
+
         let (wanted, end_max) = match at {
             WriteAt::Offset(at) => (at, u64::MAX),
             WriteAt::End => (inode.size, u64::MAX),
@@ -187,10 +213,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             WriteAt::Mapped(at) | WriteAt::Disk(at) => (at, inode.size),
         };
-        // The offset of an append is chosen once.
-        let at = *self.task.at.get_or_insert(wanted);
-        let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
-        Ok(at..end.ok_or(OpError::FileTooBig)?.min(end_max))
+
+        // The offset of an append is chosen once, since its own transfers move EOF.
+        let start = *self.task.at.get_or_insert(wanted);
+        let end = start.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
+        let end = end.ok_or(OpError::FileTooBig)?;
+        Ok(start..end.min(end_max))
     }
 
     /// Does all that precedes the transfers of a write. Each attempt repeats it.
@@ -202,19 +230,28 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.table.note_written(ino);
             return Ok(());
         }
+
+        // If this client is evicted, the leader must know which files it may still write.
         self.declare(ino)?;
+
+        // Only a file that has had extended attributes can have capabilities.
         if inode.next_xattr_id > 0 {
             self.drop_capabilities(ino)?;
             *inode = self.file(ino)?;
         }
+
         // The bytes that it has already written keep their checksums.
         let rest = start + u64::from(self.task.progress)..end;
         self.await_redirect_space((ino, inode), &rest, write.usage)?;
         self.verify_if_short_of_space((ino, inode), &rest)?;
         self.prepare_checksums(ino, inode, rest, is_disk)?;
+
+        // Any other write may be redirected. If it is not, it waits in `writable`.
         if inode.sealed || end > inode.size {
             self.await_writable(ino, inode)?;
         }
+
+        // What lies between EOF and the write must read as zeros afterwards.
         self.free_skipped(ino, inode.size, start)?;
         self.fs.table.note_written(ino);
         self.clear_tail(ino, inode.size, start)
@@ -231,12 +268,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.task.transfer_state = TransferState::Succeeded(bytes);
                 }
             });
+
             match self.task.transfer_state {
                 TransferState::Idle if from >= end => return Ok(()),
                 TransferState::Idle => {
                     // The last transfer may have cost the file a checksum.
                     self.await_redirectable(ino)?;
                     self.note_old_sum((ino, inode), from)?;
+
                     return match self.allocate(write, from) {
                         Ok((ranges, to)) => Err(self.start_write(write, inode, ranges, from..to)),
                         Err(Stop::Fail(_)) if can_end_short => Ok(()),
@@ -252,6 +291,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.task.progress += bytes;
                 }
                 TransferState::Failed(bytes) => {
+                    // No extent has changed, so a redirected write leaves the old data.
                     self.note_failed_write(ino, from..from + u64::from(bytes))?;
                     self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
                     return if can_end_short { Ok(()) } else { Err(OpError::Io.into()) };
@@ -273,8 +313,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         if write.is_disk && part.end == end {
             self.share_claim(ino, inode.size, (start, (end - start) as u32));
         }
+
         let len = part.end - part.start;
         let stop = self.start_transfer((ino, inode), Direction::Write, ranges, len);
+
+        // New data gets checksums, unless a guest can change it during the transfer.
         if let Some(unit) = inode.checksums.active_unit()
             && !write.is_disk
             && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
@@ -304,24 +347,30 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Maps as much of a write, from this offset on, as fits in one transfer. Holes get blocks.
     fn allocate(&mut self, write: &Write, from: u64) -> Result<(IoRanges, u64), Stop> {
         let Write { ino, handle, bytes: Range { end, .. }, is_disk, .. } = *write;
+
+        // Quotas may admit only the first part.
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
+
         let mut ranges = IoRanges::new();
         let mut at = from;
         while at < end && !ranges.is_full() {
             let block = FileBlock(at / BLOCK);
             let extent = self.extent(ino, block)?.filter(|extent| extent.first() <= block);
+
+            // A hole gets blocks, which the next turn finds as an extent.
             let Some(extent) = extent else {
                 let last = FileBlock((end - 1) / BLOCK);
-                let changed = self.task.changed;
-                let filled = match is_disk {
-                    true => self.fill_disk_hole(ino, (block, last), admitted.is_some()),
-                    false => self.fill_hole(ino, block, last, Some(handle)),
+                let had_changed = self.task.changed;
+                let filled = if is_disk {
+                    self.fill_disk_hole(ino, (block, last), admitted.is_some())
+                } else {
+                    self.fill_hole(ino, block, last, Some(handle))
                 };
                 match filled {
                     Ok(()) => {
                         // Reserved blocks are invisible, so the write can still be aborted.
-                        self.task.changed = changed;
+                        self.task.changed = had_changed;
                         continue;
                     }
                     // Without space the write is short. If space is only pending, it waits instead,
@@ -330,83 +379,111 @@ impl OpAttempt<'_, '_, '_, '_> {
                     Err(stop) => return Err(stop),
                 }
             };
+
+            // A shared extent is redirected, in a transfer of its own.
             if extent.mapping.is_shared(self.cx.horizon) && !ranges.is_empty() {
                 break;
             }
+
             let to = end.min((extent.last.0 + 1) * BLOCK);
             let range = self.writable((ino, &extent), at..to, write.usage)?;
             ranges.push(range).expect("it is not full");
             at += u64::from(range.len);
+
             if self.fs.redirects.contains(self.cx.op) {
                 // The file's charge stays the same.
                 return Ok((ranges, at));
             }
         }
+
         if admitted.is_some() {
             self.hold_blocks(ino, &ranges)?;
         }
         Ok((ranges, at))
     }
 
-    /// Reserves blocks for the hole from `first` up to `last`. For a file that grows by appends it
-    /// also preallocates as many blocks as this handle has reserved so far. The first allocation of
-    /// a handle preallocates only for a [log](super::prealloc), and that outlasts the close.
+    /// Reserves blocks for the hole from `first` up to `last`. `writer` is the handle of a write,
+    /// and `None` for fallocate(2).
+    ///
+    /// For a file that grows by appends it also preallocates as many blocks as this handle has
+    /// reserved so far. The first allocation of a handle preallocates only for a
+    /// [log](super::prealloc), and that outlasts the close.
     pub(super) fn fill_hole(
         &mut self,
         ino: Ino,
         first: FileBlock,
         last: FileBlock,
-        writes: Option<Handle>,
+        writer: Option<Handle>,
     ) -> Result<(), Stop> {
+        let is_fallocate = writer.is_none();
         let inode = self.file(ino)?;
         let next = self.extent(ino, first)?;
-        let room = next.map_or(FileBlock::MAX.0 + 1, |extent| extent.first().0) - first.0;
+        let hole_end = next.map_or(FileBlock::MAX.0 + 1, |extent| extent.first().0);
         let wanted = last.0 - first.0 + 1;
-        // No speculative preallocation after fallocate(2). With quotas it would also be charged,
-        // and inside the file it would stay without ever being charged.
-        let is_inside = (last.0 + 1) * BLOCK < inode.size;
-        let is_exact = self.fs.accounts.is_enabled() && (inode.unwritten_blocks > 0 || is_inside);
-        // The hole may follow blocks that this write has yet to fill.
-        let from = self.task.at.map(|at| (at + u64::from(self.task.progress)).div_ceil(BLOCK));
-        let is_at_end = first.0 == inode.online_blocks
-            || from == Some(inode.online_blocks) && first.0 * BLOCK >= inode.size;
-        let grows = is_at_end && !inode.preallocated && !is_exact;
-        let reserved = writes.filter(|_| grows).map(|it| self.fs.table.blocks_reserved(it).0);
+
+        // Decide how many blocks to take ahead of the write.
+        let reserved = match writer {
+            Some(handle) if self.may_preallocate(&inode, first, last) => {
+                Some(self.fs.table.blocks_reserved(handle).0)
+            }
+            Some(_) | None => None,
+        };
         let is_reopened = reserved == Some(0) && first.0 > 0;
-        let ahead = match reserved {
+        let mut ahead = match reserved {
             Some(_) if is_reopened => self.fs.prealloc.for_log(ino, first.0),
             Some(blocks) => blocks.min(first.0),
             None => 0,
         };
-        let ahead = match ahead {
-            0 => 0,
-            _ => ahead.min(self.fs.prealloc.limit(ino, self.cx.volume.blocks_available)),
-        };
-        let most = (wanted + ahead).min(ALLOCATE_MAX).min(room);
-        // The shared blocks that a zeroing has dropped were charged, so their successors are
-        // admitted.
-        let most = match writes.is_none().then(|| self.task.fallocate().shared) {
-            Some(0) => self.admit_unwritten(&inode, most)?,
-            Some(replaced) => most.min(replaced),
-            None => most,
-        };
-        let frees_on_failure = writes.is_none() && self.task.changed;
+        if ahead > 0 {
+            ahead = ahead.min(self.fs.prealloc.limit(ino, self.cx.volume.blocks_available));
+        }
+        let mut most = (wanted + ahead).min(ALLOCATE_MAX).min(hole_end - first.0);
+
+        // A write has been admitted by the quotas already. The shared blocks that a zeroing has
+        // dropped were charged, so their successors are admitted too.
+        if is_fallocate {
+            most = match self.task.fallocate().shared {
+                0 => self.admit_unwritten(&inode, most)?,
+                replaced => most.min(replaced),
+            };
+        }
+
+        let frees_on_failure = is_fallocate && self.task.changed;
         let run = self.peek_blocks_for(most, frees_on_failure)?;
-        self.reserve_run((ino, &inode), first, run, writes.is_none())?;
-        if writes.is_none() {
+        assert!(first.0 + run.len() <= hole_end, "new blocks replace no extent");
+        self.reserve_run((ino, &inode), first, run, is_fallocate)?;
+
+        // Record what was taken ahead, so that it can be freed if it stays unused.
+        let is_ahead = run.len() > wanted;
+        if is_fallocate {
             let shared = &mut self.task.fallocate().shared;
             *shared = shared.saturating_sub(run.len());
         }
-        if run.len() > wanted {
+        if is_ahead {
             self.fs.prealloc.insert(ino);
         }
         if is_reopened {
             self.fs.prealloc.note_reopened(ino);
         }
-        if let Some(handle) = writes {
-            self.fs.table.reserve_blocks(handle, run.len(), run.len() > wanted && !is_reopened);
+        if let Some(handle) = writer {
+            self.fs.table.reserve_blocks(handle, run.len(), is_ahead && !is_reopened);
         }
         Ok(())
+    }
+
+    /// Whether a write to this hole appends, and may take further blocks for the next appends.
+    fn may_preallocate(&self, inode: &Inode, first: FileBlock, last: FileBlock) -> bool {
+        // No speculative preallocation after fallocate(2). With quotas it would also be charged,
+        // and inside the file it would stay without ever being charged.
+        let is_inside = (last.0 + 1) * BLOCK < inode.size;
+        let is_exact = self.fs.accounts.is_enabled() && (inode.unwritten_blocks > 0 || is_inside);
+
+        // The hole may follow blocks that this write has yet to fill.
+        let from = self.task.at.map(|at| (at + u64::from(self.task.progress)).div_ceil(BLOCK));
+        let follows_write = from == Some(inode.online_blocks) && first.0 * BLOCK >= inode.size;
+        let is_at_end = first.0 == inode.online_blocks || follows_write;
+
+        is_at_end && !inode.preallocated && !is_exact
     }
 
     /// Up to `most` free blocks in a row.
@@ -415,7 +492,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.peek_blocks_for(most, frees_on_failure)
     }
 
-    /// The same for a task that may hold other blocks, which it frees if it fails.
+    /// Up to `most` free blocks in a row. `frees_on_failure` says that the task holds other blocks,
+    /// which it frees if it fails.
     fn peek_blocks_for(&mut self, most: u64, frees_on_failure: bool) -> Result<Extent, Stop> {
         match self.cx.blocks.peek(most) {
             Some(run) => Ok(run),
@@ -437,12 +515,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         let last = FileBlock(first.0 + run.len() - 1);
         let (old, _) = self.extents_near(ino, first, last)?;
         let patch = Patch::plan(&old, first, last, Change::Fill(run.start()), self.cx.horizon);
+
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
         if is_counted || inode.unwritten_blocks > 0 {
             self.put_unwritten(ino, inode, &patch);
         }
         self.apply()?;
+
+        // The blocks leave the pool only now, because `apply` may stop.
         self.cx.blocks.take(run);
         Ok(())
     }
@@ -460,19 +541,24 @@ impl OpAttempt<'_, '_, '_, '_> {
         if clear_setid {
             self.clear_setid(&mut new)?;
         }
+
+        // A redirect maps its new blocks. Otherwise reserved blocks become data.
         let patch = match self.redirect_patch(ino)? {
             Some(patch) => patch,
             None => {
-                let (first, last) = (FileBlock(from / BLOCK), FileBlock((to - 1) / BLOCK));
+                let first = FileBlock(from / BLOCK);
+                let last = FileBlock((to - 1) / BLOCK);
                 let (old, reached) = self.extents_near(ino, first, last)?;
                 assert!(reached >= last, "a transfer has fewer ranges than a patch");
                 Patch::plan(&old, first, last, Change::Write, self.cx.horizon)
             }
         };
+
         new.size = new.size.max(to);
         new.data_version += 1;
         self.touch(&mut new);
         self.apply_write(ino, &inode, new, (&(from..to), &patch))?;
+
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
         Ok(())
     }
@@ -491,11 +577,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             if extent.first().0 > last.0.saturating_add(1) {
                 break;
             }
+
             let added = extents.push(extent);
             assert!(added.is_ok(), "the loop ends when the list is full");
             if extents.is_full() {
                 return Ok((extents, last.min(extent.last)));
             }
+
             if extent.last >= FileBlock::MAX {
                 break;
             }
@@ -519,13 +607,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok((extents, FileBlock(reached.0 - excess)))
     }
 
+    /// Adds the edits that turn a patch's old extents into its new ones.
     pub(super) fn put_patch(&mut self, ino: Ino, patch: &Patch) {
         let changes = &mut self.fs.changes;
+
+        // An extent's key is its last block, so one with the same end is replaced, not deleted.
         for old in &patch.old {
             if patch.new.iter().all(|new| new.last != old.last) {
                 changes.delete(Key::extent(ino, old.last));
             }
         }
+
         for new in &patch.new {
             let before = patch.old.iter().find(|old| old.last == new.last);
             if before != Some(new) {
@@ -541,7 +633,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, most.into()) as u32
     }
 
-    /// Adds an edit that updates only that count. The inode does not move in the change feeds.
+    /// Adds an edit that updates only the count of unwritten blocks. The inode does not move in the
+    /// change feeds.
     pub(super) fn put_unwritten(&mut self, ino: Ino, old: &Inode, patch: &Patch) {
         let new = Inode { unwritten_blocks: self.unwritten(old, patch), ..*old };
         if new != *old {
@@ -568,6 +661,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         mut new: Inode,
         patch: &Patch,
     ) -> Result<Inode, Stop> {
+        // The counts come from the disk, so one that does not fit its extents is corruption.
         let online = new.online_blocks.checked_add_signed(patch.online);
         new.online_blocks = online.ok_or(OpError::Io)?;
         let offline = new.offline_blocks.checked_add_signed(patch.offline);
@@ -599,17 +693,20 @@ impl OpAttempt<'_, '_, '_, '_> {
         data: bool,
     ) -> Result<(), Stop> {
         let new = self.patched(old, new, patch)?;
+
+        // A transaction can list only so many freed extents.
         if !self.cx.blocks.has_room(patch.released()) {
             return Err(Wait::Durable.into());
         }
         self.lock_indices(&[(Some(old), data)])?;
+
         self.fs.changes.clear();
         self.put_patch(ino, patch);
         self.rewrite_inode(ino, old, new, data);
         Ok(())
     }
 
-    /// Applies that change, and frees the blocks of its patch.
+    /// Applies the collected edits of a patch, and frees the blocks that it unmaps.
     pub(super) fn apply_planned(&mut self, patch: &Patch) -> Result<(), Stop> {
         // A hole that splits an extent frees more than its item takes. A drop may free nothing.
         let splits =
@@ -627,6 +724,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         self.await_fence(ino)?;
         self.finish_earlier_truncation(ino)?;
+
+        // Refuse what cannot succeed, while nothing has changed.
         let inode = self.file(ino)?;
         if size != 0 && size != inode.size {
             self.require_online(ino, &inode, WaitKind::Resize)?;
@@ -634,25 +733,31 @@ impl OpAttempt<'_, '_, '_, '_> {
         if size < inode.size {
             self.await_cut_space(ino, size, false)?;
         }
+
+        // Pass the barrier. Offline blocks need the seal until the size is 0.
         let is_resized = size != inode.size;
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
-        // Offline blocks need the seal until the size is 0.
         if is_resized && !inode.is_offline() {
             self.await_writable(ino, &inode)?;
         }
+
+        // These steps change the inode, so it is read again.
         self.free_skipped(ino, inode.size, size.next_multiple_of(BLOCK))?;
         self.drop_capabilities(ino)?;
         let mut inode = self.file(ino)?;
         self.remove_edge_checksums(ino, &mut inode, &(size..u64::MAX))?;
         mutant!(TruncationNotPending => self.fs.pending.forget(ino));
+
         let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
         self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
+
+        // The size changes at once. If anything lies past it, the flag has that freed in steps.
         let mut cuts_shared = false;
         if size <= inode.size {
             let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
-            cuts_shared = past_end.is_some_and(|it| {
-                it.mapping.is_shared(self.cx.horizon) && it.first().0 * BLOCK < size
+            cuts_shared = past_end.is_some_and(|extent| {
+                extent.mapping.is_shared(self.cx.horizon) && extent.first().0 * BLOCK < size
             });
             new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
             if !new.truncating {
@@ -661,6 +766,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             new.preallocated = false;
             new.allocated &= size > 0;
         }
+
         self.lock_indices(&[(Some(&inode), true)])?;
         self.fs.changes.clear();
         if set.permissions.is_some() {
@@ -673,6 +779,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.changes.make_pending(ino);
         }
         self.apply_as(cuts_shared.then_some(Effect::Converts))?;
+
         self.task.resized = true;
         self.finish_truncation(ino)
     }
@@ -692,6 +799,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         end: u64,
         stage: ZeroStage,
     ) -> Result<(), Stop> {
+        // An earlier attempt may have come this far.
         let is_done = |(done, from)| done > stage || (done == stage && from <= at);
         if self.task.zeroed.is_some_and(is_done) {
             return Ok(());
@@ -700,21 +808,25 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.task.zeroed = Some((stage, at));
             return Ok(());
         }
+
+        // If this zeroing has been requested before, take its result.
         match self.task.transfer_state {
             TransferState::Idle => {}
             TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
             TransferState::Succeeded(_) | TransferState::Failed(_) => {
-                let ok = matches!(self.task.transfer_state, TransferState::Succeeded(_));
-                if ok {
+                let has_succeeded = matches!(self.task.transfer_state, TransferState::Succeeded(_));
+                if has_succeeded {
                     self.finish_zeroing(ino)?;
                 } else {
                     self.note_failed_write(ino, at..end)?;
                 }
+
                 self.task.transfer_state = TransferState::Idle;
                 self.task.zeroed = Some((stage, at));
-                return if ok { Ok(()) } else { Err(OpError::Io.into()) };
+                return if has_succeeded { Ok(()) } else { Err(OpError::Io.into()) };
             }
         }
+
         let (place, _) = self.map_range(ino, at, end, false)?;
         match place {
             Place::Blocks(_) => {
@@ -723,10 +835,13 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.note_old_sum((ino, &inode), at)?;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
                 let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
-                let range = IoRanges::from_iter([range]);
-                (self.task.wiped, self.task.zeroing) = (true, Some(ino));
-                Err(self.start_transfer((ino, &inode), Direction::Zero, range, 0))
+
+                self.task.wiped = true;
+                self.task.zeroing = Some(ino);
+                let ranges = IoRanges::from_iter([range]);
+                Err(self.start_transfer((ino, &inode), Direction::Zero, ranges, 0))
             }
+            // These read as zeros already.
             Place::Hole | Place::Unwritten(_) => {
                 self.task.zeroed = Some((stage, at));
                 Ok(())
@@ -759,13 +874,16 @@ impl OpAttempt<'_, '_, '_, '_> {
             let Some(inode) = self.find_inode(ino)?.filter(|inode| inode.truncating) else {
                 return Ok(());
             };
-            let (first, last) = (FileBlock(inode.size.div_ceil(BLOCK)), FileBlock::MAX);
+
+            let first = FileBlock(inode.size.div_ceil(BLOCK));
+            let last = FileBlock::MAX;
             let (old, reached) = self.extents_near(ino, first, last)?;
             // The cut was admitted together with the new size.
             let patch = Patch {
                 cuts_shared: false,
                 ..Patch::plan(&old, first, reached, Change::Free, self.cx.horizon)
             };
+
             // The blocks come first, since a full volume needs them to delete many checksums.
             let truncating = reached < last
                 || patch.old != patch.new && self.has_checksums_past(ino, &inode, inode.size)?;
@@ -775,6 +893,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 new.checksums = self.checksums_after_truncation(ino, &inode);
             }
             self.apply_patch(ino, &inode, new, &patch)?;
+
             if reached < last {
                 self.yield_removal(ino)?;
             }

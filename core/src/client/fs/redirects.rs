@@ -1,11 +1,15 @@
 //! Writes to shared extents, which are *redirected* to new blocks.
 //!
+//! A clone or a snapshot may have the same blocks as the file, so an overwrite in place would
+//! change that too. The write goes to new blocks instead, and the file *drops* its reference to the
+//! old ones. `docs/internals/storage/clones.md` describes when those are freed.
+//!
 //! ```text
 //!   shared --set aside--> one transfer copies and writes --one change--> new blocks, and a drop
 //! ```
 //!
-//! So are the first overwrites of data with checksums, which would otherwise wait until the
-//! removal of those is durable.
+//! The first overwrites of data with checksums are redirected too. In place, they would have to
+//! wait until the removal of the checksums is durable.
 //!
 //! # Invariants
 //!
@@ -36,12 +40,15 @@ const SPLIT_BLOCKS_MIN: u64 = 16;
 /// It splits a shorter one only for a write of at most this size.
 const SMALL_BYTES: u64 = 64 << 10;
 
+/// A write on its way to new blocks.
 #[derive(Debug, Clone, Copy)]
 struct Redirect {
     op: OpId,
+    /// The place of the blocks in the file.
     first: FileBlock,
     /// The old blocks, if any of their bytes are needed.
     from: Option<BlockNo>,
+    /// The new blocks, which are set aside in the pool.
     to: Extent,
 }
 
@@ -51,12 +58,13 @@ pub(super) struct Redirects(Vec<Redirect, ASIDE_MAX>);
 
 impl Redirects {
     fn of(&self, op: OpId) -> Option<&Redirect> {
-        self.0.iter().find(|it| it.op == op)
+        self.0.iter().find(|redirect| redirect.op == op)
     }
 
     /// What the task's transfer must copy.
     pub(super) fn copy(&self, op: OpId) -> Option<BlockCopy> {
-        self.of(op).and_then(|it| Some(BlockCopy { from: it.from?, to: it.to }))
+        let redirect = self.of(op)?;
+        Some(BlockCopy { from: redirect.from?, to: redirect.to })
     }
 
     /// Whether the task has a redirect.
@@ -79,7 +87,7 @@ impl Redirects {
     }
 
     fn remove(&mut self, op: OpId) -> Option<Redirect> {
-        let at = self.0.iter().position(|it| it.op == op)?;
+        let at = self.0.iter().position(|redirect| redirect.op == op)?;
         Some(self.0.swap_remove(at))
     }
 }
@@ -94,12 +102,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         usage: DataUse,
     ) -> Result<IoRange, Stop> {
         let skip = bytes.start / BLOCK - extent.first().0;
+        assert!(bytes.end.div_ceil(BLOCK) <= extent.last.0 + 1, "a range stays in its extent");
+
         let is_shared = extent.mapping.is_shared(self.cx.horizon);
         mutant!(SharedOverwritten if usage == DataUse::Overwrite => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
         if is_shared {
             return self.redirect((ino, extent), bytes, usage);
         }
+
+        // The durable state still has checksums of the old bytes, so those must stay for now.
         if self.is_pending(ino) && self.saves_sync((ino, extent), &bytes)? {
             self.fs.checksums.sync_costs.on_redirect(ino);
             return self.redirect((ino, extent), bytes, usage);
@@ -165,7 +177,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             && extent.mapping.is_shared(self.cx.horizon)
             && extent.first() <= block
         {
-            self.unshare_or((ino, &extent), block, |it| it.peek_new_blocks(1, usage))?;
+            self.unshare_or((ino, &extent), block, |attempt| attempt.peek_new_blocks(1, usage))?;
         }
         Ok(())
     }
@@ -176,6 +188,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !self.cx.has_clones || self.task.wiped {
             return Ok(());
         }
+
         let block = FileBlock(if zeroes { at / BLOCK } else { at.div_ceil(BLOCK) });
         let block = block.min(FileBlock::MAX);
         if let Some(extent) = self.extent(ino, block)?
@@ -183,10 +196,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             && extent.first().0 * BLOCK < at
         {
             mutant!(RedirectUsesReserve if at.is_multiple_of(BLOCK) => return Ok(()));
-            self.unshare_or((ino, &extent), block, |it| {
-                it.await_admission(Effect::Converts)?;
+            self.unshare_or((ino, &extent), block, |attempt| {
+                attempt.await_admission(Effect::Converts)?;
                 if zeroes && !at.is_multiple_of(BLOCK) {
-                    it.peek_blocks(1)?;
+                    attempt.peek_blocks(1)?;
                 }
                 Ok(())
             })?;
@@ -199,6 +212,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         if usage == DataUse::Growth || !self.cx.has_snapshots {
             return self.peek_blocks(most);
         }
+
+        // Programs expect no ENOSPC from an overwrite, so that may use a reserve.
         match self.cx.blocks.peek_for_overwrite(most) {
             Some(run) => Ok(run),
             None if self.cx.blocks.want_for_overwrite(&mut self.task.needs_since) => {
@@ -208,6 +223,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Sets new blocks aside for these bytes, or for as many of the first as one run takes.
     fn redirect(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
@@ -218,18 +234,25 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.fs.redirects.0.is_full() {
             return Err(Wait::Blocks.into());
         }
+
         let first = FileBlock(bytes.start / BLOCK);
         let blocks = bytes.end.div_ceil(BLOCK) - first.0;
-        let to = self.unshare_or((ino, extent), first, |it| it.peek_new_blocks(blocks, usage))?;
+        let to = self
+            .unshare_or((ino, extent), first, |attempt| attempt.peek_new_blocks(blocks, usage))?;
+        // The file maps all of them, so a further block would show what it held before.
+        assert!(to.len() <= blocks, "a redirect takes only the blocks of its write");
         let whole = first.0 * BLOCK..(first.0 + to.len()) * BLOCK;
         let bytes = bytes.start..bytes.end.min(whole.end);
 
+        // A block that changes in part needs its other bytes from the old place.
         let copies = bytes != whole;
         mutant!(CopiedBytesZeroed => let copies = false);
         let old = extent.mapping.blkno().filter(|_| copies);
         let from = old.map(|old| old.plus(first.0 - extent.first().0));
+
         self.fs.redirects.0.push(Redirect { op: self.cx.op, first, from, to }).expect("not full");
         self.cx.blocks.set_aside(to);
+
         let at = to.start();
         let place = if copies { Place::Blocks(at) } else { Place::Unwritten(at) };
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
@@ -240,13 +263,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(&Redirect { first, to, .. }) = self.fs.redirects.of(self.cx.op) else {
             return Ok(None);
         };
-        self.patch_run(
-            ino,
-            first.0,
-            to.len(),
-            Change::Map(Written::new(to.start(), self.cx.horizon)),
-        )
-        .map(Some)
+
+        let written = Written::new(to.start(), self.cx.horizon);
+        self.patch_run(ino, first.0, to.len(), Change::Map(written)).map(Some)
     }
 
     /// Maps the new block of a zeroing, if that was redirected. As in place, the inode stays.
@@ -255,6 +274,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !self.cx.blocks.has_room(patch.released()) {
             return Err(Wait::Durable.into());
         }
+
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
         self.apply_planned(&patch)?;

@@ -1,7 +1,8 @@
 //! Seals, which make a file's `data_version` name one content, whatever crashes.
 //!
 //! Data is overwritten in place before the inode is durable. So after a crash a file can hold new
-//! bytes under its old version. A seal rules that out for the version that an archive holds.
+//! bytes under its old version. A seal rules that out for the version that an archive holds. See
+//! `docs/internals/storage/offline.md`.
 //!
 //! ```text
 //!              Seal, sync             unseal                sync
@@ -43,7 +44,9 @@ const REDIRECTS_MAX: u8 = 16;
 /// The writes that wait while a file is pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Waiting {
+    /// The file has only lost checksums, so a redirect may go ahead.
     InPlace,
+    /// Redirects wait too.
     All,
 }
 
@@ -53,6 +56,7 @@ struct PendingFile {
     /// The edit count that must become durable.
     edits: u64,
     waiting: Waiting,
+    /// The redirects into short extents so far.
     redirects: u8,
 }
 
@@ -62,17 +66,22 @@ pub(super) struct Pending(Vec<PendingFile, PENDING_MAX>);
 
 impl Pending {
     pub(super) fn forget(&mut self, ino: Ino) {
-        self.0.retain(|it| it.ino != ino);
+        self.0.retain(|file| file.ino != ino);
     }
 
     fn find(&mut self, ino: Ino) -> Option<&mut PendingFile> {
-        self.0.iter_mut().rfind(|it| it.ino == ino)
+        self.0.iter_mut().rfind(|file| file.ino == ino)
     }
 
     /// Counts a redirect that saves this file's sync, unless it has had too many.
     pub(super) fn admit_redirect(&mut self, ino: Ino) -> bool {
-        let file = self.find(ino).filter(|it| it.redirects < REDIRECTS_MAX);
-        file.map(|it| it.redirects += 1).is_some()
+        match self.find(ino) {
+            Some(file) if file.redirects < REDIRECTS_MAX => {
+                file.redirects += 1;
+                true
+            }
+            Some(_) | None => false,
+        }
     }
 }
 
@@ -91,9 +100,11 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.await_fence(ino)?;
                 self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
             }
+
             self.task.archive().answer = inode.data_version;
             self.fs.release_locks(self.cx, self.task);
         }
+
         mutant!(SealNotSynced => return Ok(Reply::Offset(self.task.archive().answer)));
         // An earlier seal, too, may not be durable yet.
         self.await_sync()?;
@@ -120,37 +131,41 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.await_not_pending(ino)
     }
 
-    /// The same barrier for a file that is known not to be sealed.
+    /// Waits until the file is not pending. That is the whole barrier for a file without a seal.
     pub(super) fn await_not_pending(&mut self, ino: Ino) -> Result<(), Stop> {
         let is_pending = self.is_pending(ino);
         mutant!(WriteBeforeUnseal => let is_pending = false);
         if !is_pending {
             return Ok(());
         }
+
         self.fs.checksums.sync_costs.on_wait(ino);
         Err(SYNC.into())
     }
 
-    /// The part of that barrier that applies to a redirect too.
+    /// Waits until a redirect may write to the file, which it may while only checksums are pending.
     pub(super) fn await_redirectable(&mut self, ino: Ino) -> Result<(), Stop> {
-        let waits = self.fs.pending.find(ino).is_some_and(|it| it.waiting == Waiting::All);
+        let waits = self.fs.pending.find(ino).is_some_and(|file| file.waiting == Waiting::All);
         if waits { self.await_not_pending(ino) } else { Ok(()) }
     }
 
     /// Sets or clears a seal. That leaves the content, so the task can still be aborted.
     fn put_seal(&mut self, ino: Ino, old: &Inode, new: Inode, data: bool) -> Result<(), Stop> {
-        let changed = self.task.changed;
+        let had_changed = self.task.changed;
         self.lock_indices(&[(Some(old), data)])?;
+
         self.fs.changes.clear();
         self.rewrite_inode(ino, old, new, data);
         if !new.sealed {
             self.fs.changes.make_pending(ino);
         }
         self.apply()?;
-        self.task.changed = changed;
+
+        self.task.changed = had_changed;
         Ok(())
     }
 
+    /// Whether writes to the file still wait for a change to become durable.
     pub(super) fn is_pending(&mut self, ino: Ino) -> bool {
         self.forget_synced();
         self.fs.pending.find(ino).is_some()
@@ -164,19 +179,22 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Makes a file pending until all changes so far are durable.
     pub(super) fn note_pending(&mut self, ino: Ino, waiting: Waiting) {
-        let (pending, edits) = (&mut self.fs.pending, self.cx.items.edits());
+        let pending = &mut self.fs.pending;
+        let edits = self.cx.items.edits();
         let file = match pending.find(ino) {
             Some(old) => PendingFile { edits, waiting: waiting.max(old.waiting), ..*old },
             None => PendingFile { ino, edits, waiting, redirects: 0 },
         };
+
+        // It moves to the end, so that the list stays in the order of `edits`.
         pending.forget(ino);
         pending.0.push(file).expect("room was reserved in this attempt");
     }
 
     fn forget_synced(&mut self) {
-        if self.fs.pending.0.first().is_some_and(|it| it.edits <= self.edits_synced()) {
+        if self.fs.pending.0.first().is_some_and(|oldest| oldest.edits <= self.edits_synced()) {
             let synced = self.edits_synced();
-            self.fs.pending.0.retain(|it| it.edits > synced);
+            self.fs.pending.0.retain(|file| file.edits > synced);
         }
     }
 
@@ -186,6 +204,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.edits_synced() < edits { Err(SYNC.into()) } else { Ok(()) }
     }
 
+    /// The item cache's count of edits, up to which all are durable.
     pub(super) fn edits_synced(&self) -> u64 {
         match self.cx.items.usage().dirty_items {
             0 => self.cx.items.edits(),

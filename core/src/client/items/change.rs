@@ -1,5 +1,8 @@
 //! Atomic changes of several items: plan, then apply.
 //!
+//! The cache has no rollback. So all that can go wrong, such as a lack of room or an item that is
+//! not cached, is found before the first edit.
+//!
 //! ```text
 //!   plan(edits) --> Err(Stop::Wait): park, run the operation again from the top
 //!               --> Err(Stop::Fail): the operation fails, nothing has changed
@@ -133,11 +136,15 @@ impl ItemCache<'_> {
             Phase::Copying { .. } => return Err(Wait::Batch),
             Phase::Idle | Phase::InFlight | Phase::Ending { .. } => {}
         }
-        if self.dirty_items + needs.items > self.dirty_max.0
-            || self.dirty_chunks + needs.chunks() > self.dirty_max.1
+
+        let (items_max, chunks_max) = self.dirty_max;
+        if self.dirty_items + needs.items > items_max
+            || self.dirty_chunks + needs.chunks() > chunks_max
         {
             return Err(Wait::Durable);
         }
+
+        // Tests evict at random, to find operations that rely on an item staying cached.
         if self.chaos.as_mut().is_some_and(Chaos::triggers) {
             let _ = self.evict();
         }
@@ -164,6 +171,7 @@ impl ItemCache<'_> {
     pub fn plan(&mut self, edits: &[Edit<'_>]) -> Result<Plan, Stop> {
         let needs = Needs::of(edits);
         self.reserve(needs)?;
+
         for edit in edits {
             match edit {
                 Edit::Create { key, .. } if self.exists(key)? => {
@@ -183,6 +191,7 @@ impl ItemCache<'_> {
     #[expect(clippy::needless_pass_by_value, reason = "a plan is used once")]
     pub fn apply(&mut self, plan: Plan, edits: &[Edit<'_>]) {
         assert!(plan.needs == Needs::of(edits), "the edits differ from the plan");
+
         for edit in edits {
             match edit {
                 Edit::Create { key, value } => self.create(key, value),
@@ -228,6 +237,7 @@ impl ItemCache<'_> {
             self.rewrite(id, None);
             return;
         }
+
         // The item never left this cache, and no run has an older version: no tombstone is needed.
         assert!(slot.flags & DIRTY != 0, "a non-persistent item is dirty");
         self.dirty_items -= 1;
@@ -239,6 +249,7 @@ impl ItemCache<'_> {
         assert!(self.ranges.find(key).is_none(), "blind edit of a known key");
         // Any fill of this key began under an earlier lock.
         self.expire_fills(&one_key(key));
+
         match self.index.find(key) {
             Some(entry) => {
                 let flags = self.slots[entry.id as usize].flags;
@@ -261,20 +272,24 @@ impl ItemCache<'_> {
 
     /// Replaces an item's value, or makes it a tombstone.
     fn rewrite(&mut self, id: u32, value: Option<&[u8]>) {
+        // The old value leaves the dirty budget, or the item enters it.
         if self.slots[id as usize].flags & DIRTY != 0 {
             self.dirty_chunks -= self.chunks(id);
         } else {
             self.dirty_items += 1;
             self.unlist(id);
         }
+
         let slot = &mut self.slots[id as usize];
         let tombstone = if value.is_none() { TOMBSTONE } else { 0 };
         let old_marks = marks(slot.flags);
         slot.flags = slot.flags & !TOMBSTONE | tombstone | self.open.bit();
+
         let value = value.unwrap_or(&[]);
         self.values.release(slot.head, slot.len);
         slot.head = self.values.store(value);
         slot.len = value.len() as u16;
+
         if marks(slot.flags) != old_marks {
             self.index.mark(&slot.key, marks(slot.flags));
         }

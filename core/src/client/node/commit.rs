@@ -1,5 +1,9 @@
 //! Commit scheduling: the triggers that begin a transaction.
 //!
+//! Changes stay in the item cache until a transaction takes them to the leader. Each transaction
+//! costs writes and flushes, so a mount collects as many changes as it can. The route of one is in
+//! `docs/internals/storage/fsync.md`.
+//!
 //! One transaction runs at a time. It begins under the lease, between two journal writes, and only
 //! on one of these triggers:
 //!
@@ -118,11 +122,13 @@ impl Commit {
             engine.journal.on_failed();
             self.not_before = engine.retry_time(now);
         }
+
         if !engine.is_dirty() {
             self.dirty_since = None;
         } else if self.dirty_since.is_none() {
             self.dirty_since = Some(now);
         }
+
         let is_wider = engine.narrow_dirty_budget();
         // Committed items count as dirty until the item cache has cleaned them.
         is_wider || engine.items.usage().dirty_items < before
@@ -139,7 +145,9 @@ impl Commit {
         if !engine.transactions.is_idle() || awaits_device(engine) || mount.is_quiescing {
             return None;
         }
-        let (usage, (items_max, chunks_max)) = (engine.items.usage(), engine.items.dirty_max());
+
+        let usage = engine.items.usage();
+        let (items_max, chunks_max) = engine.items.dirty_max();
         let is_wanted = self.is_awaited(mount, syncs, engine)
             || engine.journal.is_transaction_wanted()
             || usage.dirty_items > items_max / 2
@@ -147,30 +155,35 @@ impl Commit {
             || engine.loans.is_transaction_wanted()
             || (self.expedite_until > now && engine.loans.blocks.released() > 0)
             || (mount.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0);
+
         let times = [
             is_wanted.then_some(now),
             self.dirty_until(engine),
             self.empty.next_time(mount, engine),
         ];
-        Some(times.into_iter().flatten().min()?.max(self.not_before).max(self.loan_retry_at))
+        let earliest = times.into_iter().flatten().min()?;
+
+        // No trigger shortens the delay after a failure.
+        Some(earliest.max(self.not_before).max(self.loan_retry_at))
     }
 
+    /// Whether something waits for the next transaction.
     fn is_awaited(&self, mount: Conditions, syncs: &Syncs, engine: &Engine<'_>) -> bool {
         self.for_lock
             || (mount.is_preparing_reload && engine.slots.used() == 0 && engine.has_uncommitted())
             || engine.slots.waits(|park| matches!(park, Park::Durable | Park::Committed { .. }))
             || syncs.need_server(engine)
             || engine.fs.accounts.wants_commit(engine.journal.recorded())
-            || mount.is_draining && engine.is_dirty()
+            || (mount.is_draining && engine.is_dirty())
     }
 
     /// The deadline for making the oldest change durable.
     fn dirty_until(&self, engine: &Engine<'_>) -> Option<Instant> {
         let blocks = &engine.loans.blocks;
-        let age = match blocks.released().max(blocks.used.count()) {
-            SPACE_THRESHOLD.. => engine.config.timing.dirty_age.min(SPACE_AGE),
-            _ => engine.config.timing.dirty_age,
-        };
+        let mut age = engine.config.timing.dirty_age;
+        if blocks.released().max(blocks.used.count()) >= SPACE_THRESHOLD {
+            age = age.min(SPACE_AGE);
+        }
         self.dirty_since.map(|since| since.plus(age))
     }
 
@@ -192,15 +205,19 @@ impl Commit {
         let dirty = engine.items.usage().dirty_items;
         let more = engine.transactions.step(&mut engine.items, &mut engine.loans, COPY_BUDGET);
         let mut next = Next::from(more);
+
         if self.update_dirty_budget(now, dirty, engine) {
             engine.slots.wake(|park| *park == Park::Durable);
             next = Next::Again;
         }
+
         if more == More::No
             && let Some(at) = self.begin_time(now, mount, syncs, engine)
         {
             next |= if now < at { Next::At(at) } else { self.begin(now, syncs, engine, link) };
         }
+
+        // Changes wait while a transaction copies the dirty items.
         if !engine.transactions.is_copying() && engine.slots.waits(|park| *park == Park::Batch) {
             engine.slots.wake(|park| *park == Park::Batch);
             next = Next::Again;
@@ -208,6 +225,7 @@ impl Commit {
         next
     }
 
+    /// Begins a transaction with all dirty items, and clears its triggers.
     fn begin(
         &mut self,
         now: Instant,
@@ -218,13 +236,18 @@ impl Commit {
         match engine.transactions.begin(&mut engine.items, &mut engine.loans, engine.root) {
             Ok(begun) => {
                 self.trace_started(now, syncs, engine);
-                let (named, since_ms) =
-                    (engine.transactions.used_and_freed(), self.dirty_since_ms(now, link));
+
+                // The transaction will make the journal's entries so far void.
+                let named = engine.transactions.used_and_freed();
+                let since_ms = self.dirty_since_ms(now, link);
                 let entries = engine.journal.close(&mut engine.items, named, since_ms);
                 engine.transactions.set_voided_entries(entries);
-                self.keeps_blocks = core::mem::take(&mut self.for_lock)
-                    && engine.items.usage().dirty_items <= KEPT_ITEMS_MAX;
+
+                let is_for_lock = core::mem::take(&mut self.for_lock);
+                self.keeps_blocks =
+                    is_for_lock && engine.items.usage().dirty_items <= KEPT_ITEMS_MAX;
                 self.dirty_since = None;
+
                 self.empty.on_transaction_begun(now, begun.is_none());
                 if begun.is_none() {
                     notify_durable(now, engine);
@@ -253,10 +276,12 @@ impl Commit {
         if now < self.not_before {
             return Next::At(self.not_before);
         }
+
         if let Some(transaction) = engine.transactions.message()
             && link.send(&ClientRequest::Transaction(transaction))
         {
-            let (seq, number) = (seq_in_flight(engine), transaction.number);
+            let seq = seq_in_flight(engine);
+            let number = transaction.number;
             engine.emit(now, TraceEvent::TransactionSent { seq, number });
             engine.counters.transactions += 1;
             self.sent_at = now;
@@ -271,13 +296,14 @@ impl Commit {
         engine.locks.note_commit_time(now.since(self.sent_at));
         engine
             .emit(now, TraceEvent::TransactionDurable { seq: done.seq, commit: done.root.commit });
+
         let [used, _] = engine.transactions.used_and_freed();
         engine.fs.declared.on_created(used.inodes());
         engine.journal.on_committed();
         engine.slots.wake(is_sync);
     }
 
-    /// Completes that transaction, once its root has been recorded.
+    /// Completes the transaction in flight, once its root has been recorded.
     pub(super) fn on_durable(&mut self, now: Instant, done: &Durable, engine: &mut Engine<'_>) {
         self.empty.on_committed(&done.root);
         notify_durable(now, engine);
@@ -299,7 +325,9 @@ impl Commit {
         } else {
             "background"
         };
-        let (seq, dirty_items) = (seq_in_flight(engine), engine.items.usage().dirty_items);
+
+        let seq = seq_in_flight(engine);
+        let dirty_items = engine.items.usage().dirty_items;
         engine.emit(now, TraceEvent::TransactionStarted { seq, dirty_items, trigger });
     }
 }

@@ -1,6 +1,10 @@
 //! Dentries, attributes and ACLs that the kernel caches under a lock, and their invalidation before
 //! the lock is released.
 //!
+//! The kernel answers from a reply until its *TTL* (time to live) ends, without asking the mount.
+//! So each TTL is recorded with the lock under which the reply was read. An *invalidation* tells
+//! the kernel to forget early. See `docs/internals/mount/metadata-cache.md`.
+//!
 //! ```text
 //!           grant_ttl             a revoke that ends read access
 //! nothing ------------> cached --------------------------------------> invalidation due
@@ -163,16 +167,20 @@ struct Backoff {
 
 impl CacheBackoff {
     pub(super) fn hold_time(&self, now: Instant, name: &LockName) -> Duration {
-        let found = self.backoffs.iter().find(|at| at.name == *name && at.until > now);
-        found.map_or(HOLD_TIME_MIN, |at| at.hold_time)
+        self.find(now, name).map_or(HOLD_TIME_MIN, |backoff| backoff.hold_time)
+    }
+
+    /// The lock's backoff, unless it has expired.
+    fn find(&self, now: Instant, name: &LockName) -> Option<&Backoff> {
+        self.backoffs.iter().find(|backoff| backoff.name == *name && backoff.until > now)
     }
 
     fn is_contended(&self, now: Instant, name: &LockName) -> bool {
-        self.contended.iter().any(|(at, until)| at == name && *until > now)
+        self.contended.iter().any(|(lock, until)| lock == name && *until > now)
     }
 
     fn note_invalidation(&mut self, now: Instant, name: LockName) {
-        self.contended.retain(|(at, until)| *at != name && *until > now);
+        self.contended.retain(|(lock, until)| *lock != name && *until > now);
         if self.contended.is_full() {
             self.contended.pop_front();
         }
@@ -181,7 +189,7 @@ impl CacheBackoff {
     }
 
     fn set_hold_time(&mut self, now: Instant, name: LockName, hold_time: Duration) {
-        self.backoffs.retain(|at| at.name != name && at.until > now);
+        self.backoffs.retain(|backoff| backoff.name != name && backoff.until > now);
         if self.backoffs.is_full() {
             self.backoffs.pop_front();
         }
@@ -221,6 +229,8 @@ impl Lock {
         self.revoke.is_some_and(|revoke| self.entries_cached_until(revoke.to) > now)
     }
 
+    /// Whether a revoke needs an invalidation that has not begun. That of dentries is due at once,
+    /// and that of brief attributes when the last user has left.
     pub(super) fn needs_invalidation(&self) -> bool {
         self.revoke.is_some_and(|Revoke { to, phase, .. }| {
             let CachedState { lasting, brief, .. } = self.cached_beyond(to);
@@ -236,8 +246,8 @@ impl LockClient<'_> {
     /// else happens to the lock.
     pub fn grant_ttl(&mut self, now: Instant, name: &LockName) -> Duration {
         let Limits { ttl, brief_lifetime, .. } = self.limits;
-        let time = brief_lifetime.max(cache_lifetime(ttl));
-        if time.is_zero() || self.is_suspended(now) {
+        let lifetime = brief_lifetime.max(cache_lifetime(ttl));
+        if lifetime.is_zero() || self.is_suspended(now) {
             return Duration::ZERO;
         }
         let Some(slot) = self.table.find(name) else { return Duration::ZERO };
@@ -245,19 +255,24 @@ impl LockClient<'_> {
         if !lock.mode.reads() {
             return Duration::ZERO;
         }
-        let until = now.plus(time);
+
+        let until = now.plus(lifetime);
         self.cached_until = self.cached_until.max(until);
+
+        // A lock that will probably go soon gets no dentries, whose invalidation can block.
         let is_revoked = lock.revoke.is_some();
         mutant!(TtlInRevoke => let is_revoked = false);
         let is_new = now < lock.cached.since.plus(self.backoff.hold_time(now, name));
+        let is_just_granted = now < lock.cached.since.plus(HOLD_TIME_MIN);
         let is_contended = is_revoked
             || lock.has_waiting_writer()
-            || now < lock.cached.since.plus(HOLD_TIME_MIN) && self.backoff.is_contended(now, name);
+            || (is_just_granted && self.backoff.is_contended(now, name));
         if ttl.is_zero() || is_new || is_contended {
             // A reply without a TTL still needs the invalidation's reply barrier.
             self.invalidate_after_drain(slot, until);
             return if is_contended { Duration::ZERO } else { BRIEF };
         }
+
         lock.cached.lasting.until = until;
         mutant!(TtlPastLease => return ttl.saturating_mul(100));
         ttl
@@ -266,8 +281,7 @@ impl LockClient<'_> {
     /// Whether the kernel's caches under the lock were invalidated recently.
     #[must_use]
     pub fn was_contended(&self, now: Instant, name: &LockName) -> bool {
-        let has_backoff = self.backoff.backoffs.iter().any(|at| at.name == *name && at.until > now);
-        has_backoff || self.backoff.is_contended(now, name)
+        self.backoff.find(now, name).is_some() || self.backoff.is_contended(now, name)
     }
 
     /// Whether the lock covers reads, and is not being revoked.
@@ -329,8 +343,12 @@ impl LockClient<'_> {
     pub fn move_ttl(&mut self, now: Instant, from: &LockName, to: &LockName) {
         let until = |name| Some(self.locks[self.table.find(name)? as usize].cached.lasting.until);
         let is_cached = until(from).is_some_and(|until| until > now);
-        let Some(slot) = self.table.find(to).filter(|_| is_cached) else { return };
+        if !is_cached {
+            return;
+        }
+        let Some(slot) = self.table.find(to) else { return };
         mutant!(MovedNameKept => return);
+
         let until = now.plus(cache_lifetime(self.limits.ttl));
         self.locks[slot as usize].cached.lasting = Ttl::until(until);
         self.cached_until = self.cached_until.max(until);
@@ -342,6 +360,7 @@ impl LockClient<'_> {
         let slot = self.to_invalidate.pop_front(&mut self.in_to_invalidate)?;
         let name = self.table.name(slot).expect("the lock is being revoked");
         let excluded = self.exclusions(&name);
+
         if let pages @ Some(_) = self.locks[slot as usize].start_page_invalidation() {
             self.relist(slot);
             return Some(Invalidation {
@@ -352,12 +371,15 @@ impl LockClient<'_> {
                 excluded,
             });
         }
+
+        // The new number keeps the replies that are on their way from being cached.
         self.invalidations += 1;
         let cached = &mut self.locks[slot as usize].cached;
         let includes_entries = cached.lasting.needs_invalidation();
         let ttl = if includes_entries { &mut cached.lasting } else { &mut cached.brief };
         ttl.invalidation = self.invalidations;
         self.relist(slot);
+
         Some(Invalidation {
             name,
             number: self.invalidations,
@@ -412,24 +434,25 @@ impl LockClient<'_> {
         if request.includes_entries {
             self.replies_applied(now, request);
         }
+
+        // If more was cached since this invalidation began, another one follows.
         let cached = &mut self.locks[slot as usize].cached;
         let ttl = if request.includes_entries { &mut cached.lasting } else { &mut cached.brief };
-        if ttl.invalidation == request.number {
-            if request.includes_entries {
-                let backoff_time =
-                    self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
-                self.backoff.set_hold_time(
-                    now,
-                    request.name,
-                    backoff_time.min(self.limits.backoff_max),
-                );
-            }
-            *ttl = Ttl::NOTHING;
-            cached.has_acls &= request.includes_entries;
-            self.backoff.note_invalidation(now, request.name);
-            self.advance(now, slot);
-            self.trim(now);
+        if ttl.invalidation != request.number {
+            return;
         }
+        *ttl = Ttl::NOTHING;
+
+        if request.includes_entries {
+            let longer = self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
+            self.backoff.set_hold_time(now, request.name, longer.min(self.limits.backoff_max));
+        } else {
+            cached.has_acls = false;
+        }
+        self.backoff.note_invalidation(now, request.name);
+
+        self.advance(now, slot);
+        self.trim(now);
     }
 
     /// Ends the wait for a lock's dentries. An invalidation still in progress has hung, and sets
@@ -448,6 +471,7 @@ impl LockClient<'_> {
             self.locks[slot as usize].cached.clear();
             self.locks[slot as usize].pages.retain(Mode::Null);
         }
+
         let mut next = self.revoking.front();
         while let Some(slot) = next {
             next = List::next(&self.in_revoking, slot);

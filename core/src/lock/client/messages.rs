@@ -1,4 +1,9 @@
 //! The lock client's protocol: messages from and to the server, and lock recovery.
+//!
+//! The leader keeps the locks only in memory. A new leader, in its new *term*, therefore asks each
+//! client which locks it holds, which is *recovery*. Within a term, each grant of a lock has a
+//! higher *generation*, which tells a late revoke from a current one. The argument is in
+//! `docs/internals/proofs/locks.md`.
 
 use super::kernel_cache::CachedState;
 use super::narrowing::Hint;
@@ -19,6 +24,7 @@ impl LockClient<'_> {
         if term == self.term {
             return Ok(());
         }
+
         let is_old = term < self.term;
         mutant!(GrantOfOldTerm => let is_old = false);
         if is_old {
@@ -27,6 +33,8 @@ impl LockClient<'_> {
         if !recorded && !self.holds_nothing() {
             return Err(Violation::UnrecordedLocks);
         }
+
+        // The held modes stay, but the new server has no record of them, or of any request.
         self.term = term;
         self.session_state = SessionState::Recovering;
         for slot in 0..self.table.slots_end() {
@@ -40,6 +48,7 @@ impl LockClient<'_> {
                 self.relist(slot);
             }
         }
+
         if !recorded {
             self.go_live();
         }
@@ -57,6 +66,7 @@ impl LockClient<'_> {
         if term != self.term {
             return Err(Violation::Term);
         }
+
         let reply = match *message {
             ToClient::Grant { name, generation, mode } => {
                 self.on_grant(now, name, generation, mode)?;
@@ -86,6 +96,8 @@ impl LockClient<'_> {
     /// number. An empty batch ends recovery. A lock that is being revoked still counts as held.
     pub fn recover(&mut self, from: Key, batch: &mut [Held]) -> usize {
         assert!(!batch.is_empty(), "a batch must be able to hold something");
+
+        // The table has no order. Insert each lock into the sorted batch, whose last may drop out.
         let mut len = 0;
         for slot in 0..self.table.slots_end() {
             let mode = self.locks[slot as usize].mode;
@@ -93,6 +105,7 @@ impl LockClient<'_> {
             if mode == Mode::Null || name.start() < from {
                 continue;
             }
+
             let at = batch[..len].partition_point(|held| held.name < name);
             if at < batch.len() {
                 len = batch.len().min(len + 1);
@@ -100,11 +113,13 @@ impl LockClient<'_> {
                 batch[at] = Held { name, mode };
             }
         }
+
         for held in &batch[..len] {
             let slot = self.table.find(&held.name).expect("it has just been listed");
             self.locks[slot as usize].server_mode = held.mode;
             self.relist(slot);
         }
+
         if len == 0 && self.session_state == SessionState::Recovering {
             self.go_live();
         }
@@ -150,18 +165,22 @@ impl LockClient<'_> {
         if lock.revoke.is_some() || !mode.covers(lock.mode) {
             return Err(Violation::Revoking);
         }
+
+        // Without read access, another client may have written. So earlier copies are stale.
         if !lock.mode.reads() {
             self.refresh += 1;
             lock.refresh = self.refresh;
             self.excluded[slot as usize] = Exclusions::NONE;
             lock.cached = CachedState::since(now);
         }
+
         self.histories.on_grant(now, lock, &self.limits);
         lock.requested = Mode::Null;
         lock.retries = 0;
         lock.generation = generation;
         lock.mode = mode;
         lock.server_mode = mode;
+
         if let Scope::Inode(ino) = name.scope() {
             self.hints.note(ino, Hint::Separate);
         } else if let Scope::Group(_) = name.scope() {
@@ -185,6 +204,8 @@ impl LockClient<'_> {
             // A lock that is held but not yet recovered cannot have been granted in this term.
             return if lock.mode == Mode::Null { Ok(()) } else { Err(Violation::Generation) };
         }
+
+        // A revoke of an earlier grant has been answered by that grant's release.
         if generation < lock.generation {
             return Ok(());
         }
@@ -194,6 +215,7 @@ impl LockClient<'_> {
         if !lock.server_mode.covers(to) {
             return Err(Violation::Revoking);
         }
+
         if !to.covers(lock.mode) {
             let lock = &mut self.locks[slot as usize];
             // A revocation in progress keeps its phase.
@@ -219,16 +241,18 @@ impl LockClient<'_> {
             return Err(Violation::Unsolicited);
         }
         lock.requested = Mode::Null;
-        let final_refusal = match refusal {
+
+        let is_final = match refusal {
             Refusal::Full | Refusal::ClientFull => {
                 lock.retries += 1;
                 lock.retries > self.limits.retries
             }
             Refusal::Recovering => false,
         };
-        if !final_refusal {
+        if !is_final {
             lock.retry_at = Some(now.plus(self.limits.retry));
         } else {
+            // All waiters fail.
             lock.retries = 0;
             while let Some(index) = self.locks[slot as usize].waiters.front() {
                 let op = index / self.limits.holds_per_op;
@@ -238,6 +262,8 @@ impl LockClient<'_> {
             }
         }
         self.relist(slot);
+
+        // The server lacks room for locks, so it gets one back.
         if refusal != Refusal::Recovering {
             self.release_idle(now);
         }
@@ -251,14 +277,16 @@ impl LockClient<'_> {
         }
         let lock = &self.locks[slot as usize];
         let name = self.table.name(slot)?;
+
         if lock.server_mode != lock.mode {
-            let (generation, kept) = (lock.generation, lock.mode);
-            return Some(ToServer::Release { name, generation, kept });
+            return Some(ToServer::Release { name, generation: lock.generation, kept: lock.mode });
         }
+
         let first = self.holds[lock.waiters.front()? as usize].mode;
         let mode = lock.needs(first);
-        let free = lock.requested == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
-        (free && mode != Mode::Null).then_some(ToServer::Request { name, mode })
+        let may_ask =
+            lock.requested == Mode::Null && lock.revoke.is_none() && lock.retry_at.is_none();
+        (may_ask && mode != Mode::Null).then_some(ToServer::Request { name, mode })
     }
 
     fn go_live(&mut self) {

@@ -1,5 +1,9 @@
 //! File pages that the kernel caches under a lock, and may dirty without notice.
 //!
+//! A program reads a cached page, or stores to a mapped one, without any request to the mount. So
+//! the lock must stay until the kernel has written its pages back and dropped them. See
+//! `docs/internals/mount/page-cache.md`.
+//!
 //! # Invariants
 //!
 //! * Pages are covered by the lock in the mode in which they were [read](super::Class::Pages). They
@@ -66,13 +70,18 @@ impl Pages {
 impl Lock {
     /// If a page invalidation is due: the mode that covers the pages that may stay.
     pub(super) fn pages_due(&self) -> Option<Mode> {
-        let revoke = self.revoke.filter(|revoke| revoke.phase == Phase::InvalidatePages)?;
-        (self.pages.readers == 0 && !self.pages.is_invalidating).then_some(revoke.to)
+        let revoke = self.revoke?;
+        let is_due = revoke.phase == Phase::InvalidatePages
+            && self.pages.readers == 0
+            && !self.pages.is_invalidating;
+        is_due.then_some(revoke.to)
     }
 
-    /// Like `pages_due`, and marks the invalidation as started.
+    /// Marks a page invalidation as started if one is due, and returns the mode that may stay.
     pub(super) fn start_page_invalidation(&mut self) -> Option<Mode> {
-        self.pages_due().inspect(|_| self.pages.is_invalidating = true)
+        let kept = self.pages_due()?;
+        self.pages.is_invalidating = true;
+        Some(kept)
     }
 }
 

@@ -1,4 +1,11 @@
-//! The checksums of a file whose data changes. The task has its exclusive claim and its write lock.
+//! The checksums of a file whose data changes.
+//!
+//! Data and its checksum reach the device at different times, so a crash between the two would make
+//! sound data look corrupt. Bytes that are overwritten therefore lose their checksums first. New
+//! data is invisible until it is written, and gets its checksums in the change that shows it. One
+//! checksum covers a *unit* of the file. See `docs/internals/storage/checksums.md`.
+//!
+//! In all functions here, the task has the file's exclusive claim and its write lock.
 
 use super::GapState;
 use super::items::ALL_UNITS;
@@ -9,7 +16,7 @@ use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN, Unit};
-use crate::format::item::{Inode, Mapping};
+use crate::format::item::{FileExtent, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::mutant;
 use core::ops::Range;
@@ -30,15 +37,18 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let new = ChecksumState { removals: REMOVALS_OFTEN, ..state };
                 self.change_checksum_state(ino, inode, new)?;
             }
+
             mutant!(DiskWriteKeepsChecksum => return self.remove_checksums(ino, inode, bytes));
             self.remove_touched(ino, inode, &bytes, Rest::Untouched)?;
             return self.remove_margins(ino, inode);
         }
+
         if inode.online_blocks == 0 && !is_disk && state.unit.is_some() && !state.is_excluded {
             self.fs.table.update_gaps(ino, |_| {
                 if state.is_on { GapState::Watched } else { GapState::Found }
             });
         }
+
         mutant!(AppendRemovesChecksum => let bytes = bytes.start - bytes.start % BLOCK..bytes.end);
         self.remove_checksums(ino, inode, bytes)?;
         mutant!(OverwriteBeforeRemoval => self.fs.pending.forget(ino));
@@ -95,47 +105,65 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(unit) = old.checksums.active_unit().filter(|_| is_initializing) else {
             return Ok(());
         };
+
         // In a database, each new checksum would soon cost a sync.
         let adds = !old.checksums.is_often_overwritten();
         if !adds && !self.has_checksums((ino, old), bytes)? {
             self.note_gap(ino);
             return Ok(());
         }
-        let (first, sums) = (FileBlock(bytes.start / BLOCK), self.task.checksums.sums.clone());
+
+        // The platform has computed a sum for each block of the transfer.
+        let first = FileBlock(bytes.start / BLOCK);
+        let sums = self.task.checksums.sums.clone();
         if first.0 + sums.len() as u64 != bytes.end.div_ceil(BLOCK) {
             return Err(OpError::Io.into());
         }
+
+        // A unit that had data can only continue its checksum. That data may lie before the
+        // transfer, after it, or in its own blocks.
         let units = unit.touched(bytes);
-        let (whole, last) = (unit.span(units.clone()), units.end - 1);
+        let whole = unit.span(units.clone());
+        let last = units.end - 1;
         let has_head = self.first_data(ino, whole.start..first.0 * BLOCK)?.is_some();
         let tail = bytes.end.next_multiple_of(BLOCK)..whole.end.min(old.size);
         let has_tail = self.first_data(ino, tail)?.is_some();
         let had_data = |number: u64| {
-            let mut written = patch.old.iter().filter(|it| matches!(it.mapping, Mapping::Data(_)));
-            number == units.start && has_head
-                || number == last && has_tail
-                || written.any(|it| {
-                    (it.first().0 / unit.blocks()..=it.last.0 / unit.blocks()).contains(&number)
-                })
+            let has_data_in_unit = |extent: &FileExtent| {
+                let numbers = extent.first().0 / unit.blocks()..=extent.last.0 / unit.blocks();
+                matches!(extent.mapping, Mapping::Data(_)) && numbers.contains(&number)
+            };
+            (number == units.start && has_head)
+                || (number == last && has_tail)
+                || patch.old.iter().any(has_data_in_unit)
         };
-        // The write of such a block's other bytes would have to remove the checksum again.
+
+        // A unit gets no new checksum if the transfer has left a part of a block below EOF. The
+        // write of that block's other bytes would have to remove it again.
+        let starts_in_block = !bytes.start.is_multiple_of(BLOCK) && first.0 * BLOCK < old.size;
+        let ends_in_block = !bytes.end.is_multiple_of(BLOCK) && bytes.end < old.size;
         let is_partial = |number: u64| {
-            number == units.start
-                && !bytes.start.is_multiple_of(BLOCK)
-                && first.0 * BLOCK < old.size
-                || number == last && !bytes.end.is_multiple_of(BLOCK) && bytes.end < old.size
+            (number == units.start && starts_in_block) || (number == last && ends_in_block)
         };
+
         let may_grow = self.has_room_for_checksums();
         let mut has_gap = !may_grow;
         let mut last_checksum = None;
         let needs_sync = self.put_checksums(ino, &units, may_grow, |number, stored| {
-            let before =
-                if had_data(number) { stored } else { (adds && !is_partial(number)).then_some(0) };
+            let before = if had_data(number) {
+                stored
+            } else if adds && !is_partial(number) {
+                Some(0)
+            } else {
+                None
+            };
             mutant!(AppendKeepsChecksum if had_data(number) => return stored);
+
             has_gap |= before.is_none();
             last_checksum = before.map(|before| before ^ unit.combine(number, first, &sums));
             last_checksum
         })?;
+
         if let Some(checksum) = last_checksum
             && unit == Unit::Large
             && bytes.end > old.size

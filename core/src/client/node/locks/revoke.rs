@@ -1,5 +1,8 @@
 //! Lock revocation: commits dirty items under the lock, then drops cached ones.
 //!
+//! The lock client decides the phases of a revoke, but knows neither items nor transactions. This
+//! part carries out its two actions. See `docs/internals/routes.md`.
+//!
 //! The lock client requests the drop only after the kernel's caches have been invalidated, or their
 //! TTL has expired: see [`kernel_cache`](super::kernel_cache).
 
@@ -32,18 +35,19 @@ impl Revokes {
         engine: &mut Engine<'_>,
     ) -> Next {
         engine.locks.handle_timeout(now);
+
         loop {
             if let Some((name, to)) = self.dropping {
-                let mut spans = engine.locks.spans(&name).map(|span| cache_range(&span));
-                if to == Mode::Null
-                    && spans.any(|span| engine.items.invalidate(&span, DROPS_PER_STEP) == More::Yes)
-                {
+                // A lock that keeps a mode keeps its items.
+                if to == Mode::Null && drop_some_items(&name, engine) == More::Yes {
                     return Next::Again;
                 }
+
                 self.dropping = None;
                 engine.counters.revokes += 1;
                 engine.locks.items_dropped(now, &name);
             }
+
             match engine.locks.poll_action() {
                 None => return Next::Idle,
                 Some(Action::MakeDurable { name: _ }) => commit.request_for_revoke(),
@@ -53,6 +57,16 @@ impl Revokes {
             }
         }
     }
+}
+
+/// Drops a bounded number of the items that are cached under a lock.
+fn drop_some_items(name: &LockName, engine: &mut Engine<'_>) -> More {
+    for span in engine.locks.spans(name) {
+        if engine.items.invalidate(&cache_range(&span), DROPS_PER_STEP) == More::Yes {
+            return More::Yes;
+        }
+    }
+    More::No
 }
 
 fn cache_range(range: &KeyRange) -> Range {
