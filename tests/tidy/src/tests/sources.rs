@@ -42,6 +42,8 @@ fn crates_depend_one_way() {
         ("hosted/direct/src/a.rs", "use outrider_api::Volume;"),
         ("hosted/archive/src/a.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_archive::run;"),
+        ("hosted/src/admin/a.rs", "use crate::cli::quota;"),
+        ("hosted/src/admin/a.rs", "use clap::Args;"),
         ("hal/src/a.rs", "use outrider_core::node;"),
         ("core/src/error.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_tests::sim::world::World;"),
