@@ -1,5 +1,10 @@
 //! Exported disks: files that the mount serves to virtual machines, by vhost-user-blk.
 //!
+//! An *export* is a socket on which the mount serves one file, the *image*, as a disk. Its *peer*
+//! is the process that has connected, such as QEMU. The peer shares the memory of its *guest*, so
+//! the guest's requests reach the mount without passing through FUSE. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! ```text
 //!   QEMU --- socket ---> connection: features, memory, queues
 //!   guest -- virtqueue -> request --> in_flight --> Dispatcher --> client: locks, blocks
@@ -157,7 +162,9 @@ impl Export {
     }
 
     fn note_latency(&self, event: Event, elapsed: Duration) {
-        self.latencies.get(event as usize).into_iter().for_each(|it| it.record(elapsed));
+        if let Some(latency) = self.latencies.get(event as usize) {
+            latency.record(elapsed);
+        }
     }
 
     fn log_wait(&self, error: OpError) {
@@ -186,8 +193,11 @@ impl Export {
     }
 
     fn report(&self) -> Value {
-        let (serial, settings) = (self.spec.serial(), locked(&self.spec.settings).clone());
-        let (control, target) = (locked(&self.control), locked(&self.spec.target));
+        let serial = self.spec.serial();
+        let settings = locked(&self.spec.settings).clone();
+        let control = locked(&self.control);
+        let target = locked(&self.spec.target);
+
         let mut report = json!({
             "socket": self.spec.socket,
             "path": target.path.as_ref().map(ImagePath::text),
@@ -209,6 +219,7 @@ impl Export {
             "reserved": control.keeps_blocks,
             "unsynced": control.is_unsynced,
         });
+
         for (name, count) in EVENTS.iter().zip(&self.counts) {
             report[name] = count.load(Ordering::Relaxed).into();
         }
@@ -271,19 +282,26 @@ impl DiskExports {
         for (sum, count) in table.earlier.iter_mut().zip(&export.counts) {
             *sum += count.load(Ordering::Relaxed);
         }
-        // A mount that ends commits all writes, and reports a failure itself.
-        let failure = result.as_ref().err().filter(|_| !table.is_closed);
+        let is_closed = table.is_closed;
         drop(table);
-        failure.into_iter().for_each(|why| export.warn(why));
+
+        // A mount that ends commits all writes, and reports a failure itself.
+        if !is_closed && let Err(why) = result {
+            export.warn(why);
+        }
+
         let removers = std::mem::take(&mut locked(&export.control).removers);
         requests.drop_reference(export);
-        // Each receiver waits for it.
-        removers.iter().for_each(|remover| _ = remover.send(result.clone()));
+        for remover in &removers {
+            // Each receiver waits for it.
+            let _ = remover.send(result.clone());
+        }
     }
 
     /// Removes an export, and waits until its writes are durable. One with a peer needs `force`.
     fn remove(&self, socket: &str, force: bool) -> Result<(), String> {
-        let (table, (sender, removed)) = (locked(&self.0), channel());
+        let table = locked(&self.0);
+        let (sender, removed) = channel();
         table.find(socket)?.ask(|control| {
             if table.is_paused {
                 return Err(RELOADING);
@@ -295,6 +313,8 @@ impl DiskExports {
             control.removers.push(sender);
             Ok(())
         })?;
+
+        // The export's thread needs the table before it answers.
         drop(table);
         removed.recv().map_err(|error| error.to_string())?
     }
@@ -306,8 +326,12 @@ impl DiskExports {
         path: Option<ImagePath>,
         no_space: Option<NoSpace>,
     ) -> Result<(), String> {
-        let table = Some(locked(&self.0)).filter(|table| !table.is_paused).ok_or(RELOADING)?;
+        let table = locked(&self.0);
+        if table.is_paused {
+            return Err(RELOADING.to_owned());
+        }
         let export = table.find(socket)?;
+
         let settings = locked(&export.spec.settings).with_no_space(no_space);
         *locked(&export.spec.settings) = settings;
         if path.is_some() {
@@ -321,13 +345,16 @@ impl DiskExports {
     /// Records that an export has changed to the file that is now at its path.
     fn note_file(&self, export: &Export, ino: Ino) {
         let mut target = locked(&export.spec.target);
-        (target.ino, target.is_successor) = (ino, true);
+        target.ino = ino;
+        target.is_successor = true;
         match target.path.as_ref().expect("the file was found by a path").top() {
             Ok(top) => target.file = top.0,
             Err(error) => export.warn(&format!("its former file keeps its space: {error}")),
         }
-        let (socket, name) = (&export.spec.socket, target.name());
+        let name = target.name();
         drop(target);
+
+        let socket = &export.spec.socket;
         log::notice(&format!("export {socket}: changed to the file that is now at {name}"));
         locked(&self.0).save();
     }
@@ -336,23 +363,32 @@ impl DiskExports {
     pub fn close(&self) {
         let mut table = locked(&self.0);
         table.is_closed = true;
-        table.all.iter().for_each(|export| export.ask(|control| control.remove(true)));
+        for export in &table.all {
+            export.ask(|control| control.remove(true));
+        }
     }
 
     /// Reports that the client has been evicted or replaced.
     pub fn note_client_change(&self) {
-        locked(&self.0).all.iter().for_each(|export| export.ask(|it| it.must_check = true));
+        for export in &locked(&self.0).all {
+            export.ask(|control| control.must_check = true);
+        }
     }
 
     /// Sets whether the exports take no requests. Returns whether all have come to rest.
     pub fn pause(&self, is_paused: bool) -> bool {
         let mut table = locked(&self.0);
         table.is_paused = is_paused;
-        let is_busy = |control: &mut Control| {
-            (control.is_paused, control.is_at_rest) = (is_paused, is_paused && control.is_at_rest);
-            !control.is_at_rest
-        };
-        table.all.iter().filter(|export| export.ask(is_busy)).count() == 0
+
+        let mut are_at_rest = true;
+        for export in &table.all {
+            are_at_rest &= export.ask(|control| {
+                control.is_paused = is_paused;
+                control.is_at_rest &= is_paused;
+                control.is_at_rest
+            });
+        }
+        are_at_rest
     }
 
     /// The latencies of each export: its socket, the kind of request, the sum in nanoseconds, and
@@ -379,7 +415,9 @@ impl DiskExports {
             let count = |event: Event| export.counts[event as usize].load(Ordering::Relaxed);
             traffic.bytes_read += count(Event::BytesRead);
             traffic.bytes_written += count(Event::BytesWritten);
-            export.latencies.iter().for_each(|latency| latency.add_to(traffic));
+            for latency in &export.latencies {
+                latency.add_to(traffic);
+            }
         }
         files.into_iter().map(|(ino, traffic)| ExportRecord { ino: ino.into(), traffic }).collect()
     }
@@ -392,7 +430,8 @@ impl DiskExports {
             format!("exports.{name} {}\n", table.all.iter().filter(is_in).count())
         });
         let events = EVENTS.iter().enumerate().map(|(at, name)| {
-            let sum: u64 = table.all.iter().map(|it| it.counts[at].load(Ordering::Relaxed)).sum();
+            let sum: u64 =
+                table.all.iter().map(|export| export.counts[at].load(Ordering::Relaxed)).sum();
             format!("export_io.{name} {}\n", table.earlier[at] + sum)
         });
         states.chain(events).collect()

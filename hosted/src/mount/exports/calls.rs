@@ -16,7 +16,7 @@ use std::sync::Arc;
 const VALUE_BYTES: usize = 256;
 /// The caller of a writable export's requests. Permissions were checked when it was added.
 pub(super) const WRITER: Caller = Caller::checked(0, 0, 0);
-/// The caller of all others. It needs no process to enter a private snapshot.
+/// The caller of all other requests. It needs no process to enter a private snapshot.
 pub(super) const READER: Caller = Caller::new(0, 0, 0);
 
 pub(super) type Requests = Dispatcher<node::Handle<MountNode>>;
@@ -39,13 +39,13 @@ pub(super) fn await_result(
     gives_up: impl Fn() -> bool,
 ) -> (Result<Reply, OpError>, Vec<u8>) {
     loop {
-        if let Some((_, Notice::Done(result, bytes))) =
-            inbox.take().into_iter().find(|(other, _)| *other == id)
-        {
+        let notice = inbox.take().into_iter().find(|(other, _)| *other == id);
+        if let Some((_, Notice::Done(result, bytes))) = notice {
             // The sleep may have taken a wake-up that was meant for the thread's main loop.
             inbox.waker.wake();
             return (result, bytes);
         }
+
         if gives_up() {
             requests.cancel(id);
         }

@@ -1,5 +1,10 @@
 //! One vhost-user connection: what the peer has set up, and the guest's queues.
 //!
+//! The peer's messages only set things up: features, the guest's memory, and where the queues are
+//! in that. The guest then puts requests into a queue's *available ring*, and *kicks* an eventfd.
+//! The export returns them in the *used ring*, and interrupts the guest. During a migration, the
+//! *log* tells the peer which pages the export has written. See `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * A request is taken only from a queue that is started and enabled, and whose rings are in guest
@@ -67,8 +72,15 @@ pub(super) struct SavedConnection<S = Setup> {
 impl SavedConnection {
     /// A connection that has just been accepted.
     pub(super) fn new(socket: UnixStream) -> SavedConnection {
-        let (message, features, protocol, channel, known_size, queues) = Default::default();
-        let setup = Setup { socket, message, features, protocol, channel, known_size, queues };
+        let setup = Setup {
+            socket,
+            message: Message::default(),
+            features: 0,
+            protocol: 0,
+            channel: None,
+            known_size: 0,
+            queues: Queues::default(),
+        };
         SavedConnection { setup, mappings: SavedMappings::default() }
     }
 
@@ -96,20 +108,30 @@ impl Connection {
         epoll: Arc<OwnedFd>,
     ) -> io::Result<Connection> {
         setup.queues.load()?;
-        let (mut mappings, mut started) = (Mappings::restore(mappings)?, Vec::new());
+        let mut mappings = Mappings::restore(mappings)?;
         mappings.is_logging = setup.features >> LOG_ALL & 1 == 1;
-        for (index, queue) in setup.queues.iter().enumerate() {
-            let Some(mut it) = StartedQueue::new((index, queue), &mappings, &epoll)? else {
+
+        let mut started = Vec::new();
+        for (index, queue_setup) in setup.queues.iter().enumerate() {
+            let Some(mut restarted) = StartedQueue::new((index, queue_setup), &mappings, &epoll)?
+            else {
                 continue;
             };
-            let heads = ledger.unfinished(index, it.queue.next_used());
-            it.queue.set_next_avail(it.queue.next_used().wrapping_add(heads.len() as u16));
-            heads.into_iter().try_for_each(|head| it.put_back(head, &mappings))?;
+
+            // Every request that was taken is in the used ring or in the ledger.
+            let next_used = restarted.queue.next_used();
+            let heads = ledger.unfinished(index, next_used);
+            restarted.queue.set_next_avail(next_used.wrapping_add(heads.len() as u16));
+            for head in heads {
+                restarted.put_back(head, &mappings)?;
+            }
+
             // A crash may have come between a completion and these.
-            queue.log_used_ring(&mappings);
-            queue.interrupt();
-            started.push(it);
+            queue_setup.log_used_ring(&mappings);
+            queue_setup.interrupt();
+            started.push(restarted);
         }
+
         let mut connection = Connection { setup, mappings, epoll, started, turn: 0 };
         connection.revalidate();
         Ok(connection)
@@ -141,12 +163,12 @@ impl Connection {
 
     /// Whether requests can be taken from any queue.
     pub(super) fn is_usable(&self) -> bool {
-        self.started.iter().any(|it| it.is_usable)
+        self.started.iter().any(|started| started.is_usable)
     }
 
     /// Whether a queue has started after earlier requests.
     pub(super) fn has_history(&self) -> bool {
-        self.setup.queues.iter().any(|it| it.base != 0)
+        self.setup.queues.iter().any(|queue| queue.base != 0)
     }
 
     fn has_feature(&self, bit: u32) -> bool {
@@ -155,37 +177,47 @@ impl Connection {
 
     /// Applies what a message has changed to the queues.
     fn revalidate(&mut self) {
-        let [is_logging, begins_disabled, has_event_index] =
-            [LOG_ALL, PROTOCOL_FEATURES, VIRTIO_RING_F_EVENT_IDX].map(|bit| self.has_feature(bit));
+        let is_logging = self.has_feature(LOG_ALL);
+        let begins_disabled = self.has_feature(PROTOCOL_FEATURES);
+        let has_event_index = self.has_feature(VIRTIO_RING_F_EVENT_IDX);
         self.mappings.is_logging = is_logging;
         let can_log = !is_logging || self.mappings.has_whole_log();
-        for it in &mut self.started {
-            let is_enabled = self.setup.queues[it.index].is_enabled.unwrap_or(!begins_disabled);
-            it.queue.set_event_idx(has_event_index);
-            it.is_usable = is_enabled && can_log && it.queue.is_valid(&**self.mappings.guest());
+
+        for started in &mut self.started {
+            let is_enabled =
+                self.setup.queues[started.index].is_enabled.unwrap_or(!begins_disabled);
+            started.queue.set_event_idx(has_event_index);
+            started.is_usable =
+                is_enabled && can_log && started.queue.is_valid(&**self.mappings.guest());
         }
     }
 
     /// The next request, from each queue in turn. After `None`, the guest kicks for a new one.
     pub(super) fn take(&mut self, disk: Disk, ledger: &mut Ledger) -> io::Result<Option<Taken>> {
-        let (memory, has_flush) = (self.mappings.guest(), self.has_feature(VIRTIO_BLK_F_FLUSH));
+        let memory = self.mappings.guest();
+        let is_write_through = !self.has_feature(VIRTIO_BLK_F_FLUSH);
+
         for _ in 0..self.started.len() {
             self.turn = (self.turn + 1) % self.started.len();
-            let it = &mut self.started[self.turn];
-            if !it.is_usable {
+            let started = &mut self.started[self.turn];
+            if !started.is_usable {
                 continue;
             }
-            let mut next = it.queue.iter(&**memory).map_err(Error::other)?.next();
+
+            let mut next = started.queue.iter(&**memory).map_err(Error::other)?.next();
             if next.is_none() {
-                it.queue.enable_notification(&**memory).map_err(Error::other)?;
-                self.setup.queues[it.index].log_used_ring(&self.mappings);
-                next = it.queue.iter(&**memory).map_err(Error::other)?.next();
+                // Ask for a kick, and look again: a request that came in between brings none.
+                started.queue.enable_notification(&**memory).map_err(Error::other)?;
+                self.setup.queues[started.index].log_used_ring(&self.mappings);
+                next = started.queue.iter(&**memory).map_err(Error::other)?.next();
             }
             let Some(chain) = next else { continue };
+
             let head = chain.head_index();
-            let request = DiskRequest::parse(chain, memory, disk.size, disk.is_read_only);
-            let (request, entry) = (request.map_err(Error::other)?, ledger.add(it.index, head));
-            return Ok(Some(Taken::new(entry, request, Arc::clone(memory), !has_flush)));
+            let request = DiskRequest::parse(chain, memory, disk.size, disk.is_read_only)
+                .map_err(Error::other)?;
+            let entry = ledger.add(started.index, head);
+            return Ok(Some(Taken::new(entry, request, Arc::clone(memory), is_write_through)));
         }
         Ok(None)
     }
@@ -205,35 +237,42 @@ impl Connection {
         for (taken, status) in ended {
             let DiskRequest { command, data, .. } = &taken.request;
             taken.request.status.write(memory, &[status as u8]);
+
             let has_output = matches!(command, Command::Read(_) | Command::Identify);
             let output = if has_output { data.parts() } else { &[] };
             for (at, len) in output.iter().chain(taken.request.status.parts()) {
                 self.mappings.mark_written(*at, *len);
             }
+
             // The length counts only an initial part that is certainly written.
             let written = match status {
                 _ if !has_output => 1,
                 Status::Ok => data.bytes() as u32 + 1,
                 Status::Error | Status::Unsupported => 0,
             };
-            let it = queue_of(&mut self.started, &taken);
-            let (head, position) = (taken.entry.head, it.queue.next_used());
-            let add = || it.queue.add_used(memory, head, written);
+
+            let started = queue_of(&mut self.started, &taken);
+            let position = started.queue.next_used();
+            let add = || started.queue.add_used(memory, taken.entry.head, written);
             ledger.complete(taken.entry, position, add).map_err(Error::other)?;
-            it.has_news = true;
+            started.has_news = true;
         }
-        for it in self.started.iter_mut().filter(|it| it.has_news) {
-            it.has_news = false;
-            self.setup.queues[it.index].log_used_ring(&self.mappings);
-            if it.queue.needs_notification(memory).map_err(Error::other)? {
-                self.setup.queues[it.index].interrupt();
+
+        // One interrupt serves all the requests of a queue.
+        for started in self.started.iter_mut().filter(|started| started.has_news) {
+            started.has_news = false;
+            let queue_setup = &self.setup.queues[started.index];
+            queue_setup.log_used_ring(&self.mappings);
+            if started.queue.needs_notification(memory).map_err(Error::other)? {
+                queue_setup.interrupt();
             }
         }
         Ok(())
     }
 }
 
+/// The queue from which a request was taken.
 fn queue_of<'q>(started: &'q mut [StartedQueue], taken: &Taken) -> &'q mut StartedQueue {
-    let queue = started.iter_mut().find(|it| it.index == taken.entry.queue);
+    let queue = started.iter_mut().find(|queue| queue.index == taken.entry.queue);
     queue.expect("a queue stops only when it has no request in flight")
 }

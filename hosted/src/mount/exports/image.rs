@@ -1,5 +1,10 @@
 //! The open file of an export, and the calls that its [`Ownership`], its size and its path need.
 //!
+//! The ownership and the resolution of the path do no I/O of their own. [`Image`] submits their
+//! calls to the client, and returns the answers. It also *measures* the file, so that a guest sees
+//! it grow. The file is *lost* once the export has had to close it, and then all requests fail. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * Only opening and closing wait for their answer. So the peer's messages are answered while the
@@ -124,7 +129,8 @@ impl Image {
 
     /// Whether a request at this offset waits after it has failed for lack of space or quota.
     pub(super) fn waits_after(&self, error: OpError, at: u64) -> bool {
-        let may_be_shared = |it: &Ownership| it.image().has_clones && at < it.reserved_bytes();
+        let may_be_shared =
+            |owner: &Ownership| owner.image().has_clones && at < owner.reserved_bytes();
         match locked(&self.export.spec.settings).given_no_space() {
             Some(action) => action == NoSpace::Wait,
             None => error == OpError::NoSpace && self.owner().is_some_and(may_be_shared),
@@ -140,12 +146,16 @@ impl Image {
             };
             return Some((State::Lost, format!("{why}; stop its guest, and remove the export")));
         };
-        if let Some((error, _)) = owner.failure().filter(|it| now.since(it.1) >= STUCK_AFTER) {
+
+        if let Some((error, since)) = owner.failure()
+            && now.since(since) >= STUCK_AFTER
+        {
             let why = errno(error);
             let what =
                 format!("it cannot lock, examine or sync its file: {why}; see the mount's log");
             return Some((State::Stuck, what));
         }
+
         let what = match self.lookups.found()? {
             Ok(ino) if ino == self.ino || !has_peer => return None,
             Ok(_) => "its guest has the file that was at its path before, and must not migrate; \
@@ -172,6 +182,7 @@ impl Image {
         self.submit_as(self.caller(), op, &[])
     }
 
+    /// Starts an operation. The ledger has the time of a change before the image can have it.
     fn submit_as(&mut self, caller: Caller, op: Op, payload: &[u8]) -> RequestId {
         let mut request = request(caller, op, payload);
         match request.op {
@@ -197,10 +208,12 @@ impl Image {
 
     /// Takes the file's present size as that of a new guest's disk.
     pub(super) fn measure_again(&mut self) {
-        (self.awaits_size, self.measure_at, self.measuring) = (true, Instant(0), None);
+        self.awaits_size = true;
+        self.measure_at = Instant(0);
+        self.measuring = None;
     }
 
-    /// Whether that size is not known yet.
+    /// Whether the size of a new guest's disk is not known yet.
     fn awaits_size(&self) -> bool {
         self.awaits_size && self.open.is_some()
     }
@@ -231,13 +244,19 @@ impl Image {
     /// The ownership's next call. Save its claim, and then [`begin`](Self::begin) the call.
     pub(super) fn poll_call(&mut self, now: Instant) -> Option<Call> {
         let (_, owner) = self.open.as_mut()?;
-        owner.poll_call(now).or_else(|| {
-            self.unsynced.sync_at().filter(|at| *at <= now)?;
-            owner.want_sync();
-            owner.poll_call(now)
-        })
+        if let Some(call) = owner.poll_call(now) {
+            return Some(call);
+        }
+
+        // The ownership has no call of its own, so a sync that is due can have its turn.
+        if self.unsynced.sync_at()? > now {
+            return None;
+        }
+        owner.want_sync();
+        owner.poll_call(now)
     }
 
+    /// Submits a call of the ownership.
     pub(super) fn begin(&mut self, call: Call) {
         let covered =
             matches!(call, Call::Op(Op::Fsync { .. }, _)).then(|| self.unsynced.covered());
@@ -260,6 +279,7 @@ impl Image {
             .min()
     }
 
+    /// The calls in flight that are not for a request of the guest.
     fn calls(&self) -> impl Iterator<Item = RequestId> {
         [self.measuring, self.calling.map(|(id, _)| id), self.lookups.calling()]
             .into_iter()
@@ -272,7 +292,9 @@ impl Image {
 
     /// Interrupts the calls in flight, which are repeated later.
     pub(super) fn cancel_calls(&self) {
-        self.calls().for_each(|id| self.requests.cancel(id));
+        for id in self.calls() {
+            self.requests.cancel(id);
+        }
     }
 
     /// Takes a result that is not one of a guest's request.
@@ -291,12 +313,14 @@ impl Image {
                 result => self.lookups.handle_answer(now, result, bytes),
             };
         }
+
         let calling = self.calling.take_if(|(other, _)| *other == id);
         let is_measurement = self.measuring.take_if(|other| *other == id).is_some();
         // After an eviction, the next ownership repeats the call.
         if (calling.is_none() && !is_measurement) || (result.is_err() && self.notices_eviction()) {
             return;
         }
+
         let Some((_, owner)) = &mut self.open else { return };
         // After an error the disk keeps its size, and the guest's requests meet the error too.
         let is_first = is_measurement && std::mem::take(&mut self.awaits_size);
@@ -310,18 +334,21 @@ impl Image {
                 owner.handle_measurement(&attr);
             }
         }
+
         let mut error = result.err();
         if let Some((_, covered)) = calling {
-            covered
-                .filter(|_| result.is_ok())
-                .into_iter()
-                .for_each(|it| self.unsynced.note_sync(it));
+            if result.is_ok()
+                && let Some(covered) = covered
+            {
+                self.unsynced.note_sync(covered);
+            }
             owner.handle_answer(now, result, bytes);
             error = owner.failure().map(|(error, _)| error);
             if let Some(error) = owner.poll_warning() {
                 self.export.warn(&format!("cannot record the file's writer: {}", errno(error)));
             }
         }
+
         if error.is_some_and(|error| !can_pass(error)) {
             self.loss = error;
             self.export.ask(|control| control.must_check = true);

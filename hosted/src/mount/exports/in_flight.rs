@@ -1,5 +1,9 @@
 //! The requests of a guest that are in progress, and their transfers.
 //!
+//! A guest's *request* becomes one or more *operations* of the client. For a read or a write, the
+//! client hands back a *transfer*, which says where the data is on the device. Each of its ranges
+//! in the ring is a *part*. See `docs/internals/mount/disks.md`.
+//!
 //! A transfer of whole blocks, or of whole sectors of written blocks, goes through io_uring,
 //! between guest memory and the device. Any other is passed to the I/O workers with a copy. So is
 //! one that must wait for the lease, the write barrier or an earlier write, and one that has
@@ -69,21 +73,21 @@ impl Taken {
         memory: Arc<GuestMemoryMmap>,
         is_write_through: bool,
     ) -> Taken {
-        let (taken_at, is_syncing) = (std::time::Instant::now(), request.command == Command::Flush);
-        let (done, has_lacked_space) = (0, false);
+        let is_syncing = request.command == Command::Flush;
         Taken {
             entry,
             request,
             memory,
             is_write_through,
-            taken_at,
-            done,
+            taken_at: std::time::Instant::now(),
+            done: 0,
             is_syncing,
-            has_lacked_space,
+            has_lacked_space: false,
         }
     }
 }
 
+/// A request that has an operation in the client.
 struct Running {
     taken: Taken,
     /// The changes that the operation makes durable, if it is a sync.
@@ -109,6 +113,7 @@ impl Running {
         }
     }
 
+    /// The guest's buffers for these bytes of the file.
     fn buffers(&self, at: u64, len: usize) -> Buffers {
         let from = self.position(at);
         self.taken.request.data.within(from..from + len)
@@ -159,18 +164,18 @@ impl InFlight {
         let ring = IoRing::open(&device.file, device.blocks(), RING_DEPTH);
         let (probe, ring) = ring.and_then(|mut ring| Some((ring.open_probe().ok()?, ring))).unzip();
         let share = Share::new(Arc::clone(&image.export.busy));
-        let (running, waiting, retry_at, without_space, ended, has_written) = Default::default();
+
         InFlight {
-            running,
-            waiting,
-            retry_at,
-            without_space,
+            running: BTreeMap::new(),
+            waiting: Vec::new(),
+            retry_at: None,
+            without_space: 0,
             share,
             ring,
             probe,
             sector_bytes: rustix::fs::ioctl_blksszget(&device.file).map_or(BLOCK, u64::from),
-            ended,
-            has_written,
+            ended: Vec::new(),
+            has_written: false,
         }
     }
 
@@ -211,7 +216,8 @@ impl InFlight {
 
     /// Removes all requests, none of which has an operation. The oldest is the first.
     pub(super) fn take_waiting(&mut self) -> Vec<Taken> {
-        (self.without_space, self.retry_at) = (0, None);
+        self.without_space = 0;
+        self.retry_at = None;
         self.waiting.sort_by_key(|taken| taken.taken_at);
         std::mem::take(&mut self.waiting)
     }
@@ -225,23 +231,31 @@ impl InFlight {
     pub(super) fn retry(&mut self, image: &mut Image, now: Instant) {
         self.retry_at.take_if(|at| *at <= now);
         if self.retry_at.is_none() {
-            std::mem::take(&mut self.waiting).into_iter().for_each(|it| self.begin(image, it));
+            for taken in std::mem::take(&mut self.waiting) {
+                self.begin(image, taken);
+            }
         }
     }
 
     /// Starts a request, or its next operation.
     pub(super) fn begin(&mut self, image: &mut Image, taken: Taken) {
-        let Some(handle) = image.handle().filter(|_| !image.refuses() && !has_faulted()) else {
-            return self.end(image, taken, Status::Error);
+        let handle = match image.handle() {
+            Some(handle) if !image.refuses() && !has_faulted() => handle,
+            _ => return self.end(image, taken, Status::Error),
         };
-        let (DiskRequest { command, data, .. }, done) = (&taken.request, taken.done);
+
+        let DiskRequest { command, data, .. } = &taken.request;
         if command.writes() && !image.owner().is_some_and(Ownership::may_write) {
             image.with_owner(Ownership::want_write);
             return self.waiting.push(taken);
         }
-        let (spec, ino) = (&image.export.spec, image.ino());
+
+        let spec = &image.export.spec;
+        let ino = image.ino();
+        let done = taken.done;
         let len = (data.bytes() - done).min(IO_BYTES_MAX as usize) as u32;
-        let op = match if taken.is_syncing { Command::Flush } else { *command } {
+        let next = if taken.is_syncing { Command::Flush } else { *command };
+        let op = match next {
             Command::Read(at) => Op::Read { ino, handle, at: at + done as u64, len },
             Command::Write(at) => {
                 let at = WriteAt::Disk(at + done as u64);
@@ -255,9 +269,10 @@ impl InFlight {
                 return self.end(image, taken, Status::Ok);
             }
             Command::Zero { at, len, frees, .. } => {
-                let mode = match frees && !image.keeps_blocks() {
-                    true => FallocateMode::PunchHole,
-                    false => FallocateMode::ZeroKeepSize,
+                let mode = if frees && !image.keeps_blocks() {
+                    FallocateMode::PunchHole
+                } else {
+                    FallocateMode::ZeroKeepSize
                 };
                 Op::Fallocate { ino, handle, at, len, mode }
             }
@@ -268,6 +283,7 @@ impl InFlight {
             }
             Command::End(status) => return self.end(image, taken, status),
         };
+
         // On a shared image, a write may depend on another writer's change of the map.
         let changes_map = matches!(op, Op::Fallocate { .. })
             || (spec.is_shared && matches!(op, Op::Write { .. }));
@@ -296,7 +312,10 @@ impl InFlight {
             Command::Zero { .. } => &[(Event::Discard, 1)],
             Command::Identify | Command::End(_) => &[],
         };
-        events.iter().for_each(|(event, by)| image.export.count(*event, *by));
+        for (event, by) in events {
+            image.export.count(*event, *by);
+        }
+
         self.has_written |= matches!(taken.request.command, Command::Write(_));
         if let Some((event, _)) = events.first() {
             image.export.note_latency(*event, taken.taken_at.elapsed());
@@ -312,16 +331,9 @@ impl InFlight {
             let Some((part, is_complete)) = self.ring.as_mut().and_then(IoRing::poll) else {
                 break;
             };
-            let running = self.running.get_mut(&part.id).expect("its request is running");
-            (running.parts, running.has_failed) =
-                (running.parts - 1, running.has_failed || !is_complete);
-            if let Command::Write(_) = running.taken.request.command {
-                let first = BlockNo(part.offset / BLOCK);
-                let bytes = block_bytes(part.offset, part.buffers.bytes());
-                image.requests.workers().device().cache.invalidate(first, bytes);
-            }
-            end_transfer(image, part.id, running);
+            self.on_part_done(image, &part, is_complete);
         }
+
         for (id, notice) in image.export.inbox.take() {
             match notice {
                 Notice::Transfer(transfer) => self.begin_transfer(image, id, transfer),
@@ -331,17 +343,38 @@ impl InFlight {
                 },
             }
         }
+
         if std::mem::take(&mut self.has_written) {
             image.requests.note_internal_writes(image.ino());
         }
+
         let has_lease = || image.requests.workers().deadline().allows_io();
         self.ring.as_mut().is_none_or(|ring| ring.submit(has_lease))
     }
 
+    /// Handles a part that has left the ring.
+    fn on_part_done(&mut self, image: &Image, part: &Part, is_complete: bool) {
+        let running = self.running.get_mut(&part.id).expect("its request is running");
+        running.parts -= 1;
+        running.has_failed |= !is_complete;
+
+        // Even a failed write may have changed the blocks.
+        if let Command::Write(_) = running.taken.request.command {
+            let first = BlockNo(part.offset / BLOCK);
+            let bytes = block_bytes(part.offset, part.buffers.bytes());
+            image.requests.workers().device().cache.invalidate(first, bytes);
+        }
+
+        end_transfer(image, part.id, running);
+    }
+
+    /// Puts a transfer's ranges into the ring. If one cannot go there, the I/O workers do them all.
     fn begin_transfer(&mut self, image: &Image, id: RequestId, transfer: Transfer) {
         let running = self.running.get_mut(&id).expect("the request is running");
         running.changes_map |= transfer.is_initializing();
-        let (workers, memory) = (image.requests.workers(), Arc::clone(&running.taken.memory));
+
+        let workers = image.requests.workers();
+        let memory = Arc::clone(&running.taken.memory);
         let device = workers.device();
         let may_begin = running.copied_from.is_none()
             && transfer.sums.is_none()
@@ -349,22 +382,27 @@ impl InFlight {
             && transfer.old_sums.is_empty()
             && !has_faulted()
             && workers.can_begin(&transfer);
+
+        // Starts one range. Returns `None` if the ring cannot take it.
         let queue = |&IoRange { at, len, place }: &IoRange| {
             let buffers = running.buffers(at, len as usize);
             let ((Place::Blocks(first), _) | (Place::Unwritten(first), Direction::Write)) =
                 (place, transfer.direction)
             else {
+                // The range has no data on the device.
                 buffers.write(&memory, &vec![0; len as usize]);
                 return Some(());
             };
+
             // The first write to a block must fill the rest of it with zeros.
             let unit = if let Place::Blocks(_) = place { self.sector_bytes } else { BLOCK };
-            let is_aligned = (at | u64::from(len)).is_multiple_of(unit)
-                && buffers
-                    .parts()
-                    .iter()
-                    .all(|(at, len)| (at.0 | *len as u64).is_multiple_of(SECTOR));
-            let ring = self.ring.as_mut().filter(|ring| is_aligned && ring.room() > 0)?;
+            let is_aligned =
+                (at | u64::from(len)).is_multiple_of(unit) && is_sector_aligned(&buffers);
+            let ring = self.ring.as_mut()?;
+            if !is_aligned || ring.room() == 0 {
+                return None;
+            }
+
             let offset = device.ring_offset(first, block_bytes(at, len as usize))? + at % BLOCK;
             let part = Part { id, offset, buffers, memory: Arc::clone(&memory) };
             match transfer.direction {
@@ -375,11 +413,14 @@ impl InFlight {
             running.parts += 1;
             Some(())
         };
+
         let is_queued = may_begin && transfer.ranges.iter().try_for_each(queue).is_some();
-        (running.has_failed, running.transfer) = (!is_queued, Some(transfer));
+        running.has_failed = !is_queued;
+        running.transfer = Some(transfer);
         end_transfer(image, id, running);
     }
 
+    /// Handles the result of an operation: its request goes on, waits or ends.
     fn on_done(
         &mut self,
         image: &mut Image,
@@ -392,6 +433,7 @@ impl InFlight {
         if changes_map {
             image.unsynced.note_change(now);
         }
+
         let (at, is_discard) = match taken.request.command {
             Command::Write(at) => (at, false),
             Command::Zero { at, is_discard, .. } => (at, is_discard && !taken.is_syncing),
@@ -405,9 +447,10 @@ impl InFlight {
                     taken.request.data.within(from..end).write(&taken.memory, bytes);
                 }
                 taken.done = end;
-                match end < taken.request.data.bytes() {
-                    true => self.begin(image, taken),
-                    false => self.acknowledge(image, taken),
+                if end < taken.request.data.bytes() {
+                    self.begin(image, taken);
+                } else {
+                    self.acknowledge(image, taken);
                 }
             }
             Ok(Reply::Empty) if taken.is_syncing => {
@@ -462,6 +505,11 @@ impl InFlight {
     }
 }
 
+/// Whether the address and the length of each buffer are multiples of a sector.
+fn is_sector_aligned(buffers: &Buffers) -> bool {
+    buffers.parts().iter().all(|(address, len)| (address.0 | *len as u64).is_multiple_of(SECTOR))
+}
+
 /// The size of the blocks that these bytes touch.
 fn block_bytes(at: u64, len: usize) -> usize {
     ((at % BLOCK) as usize + len).next_multiple_of(BLOCK_BYTES)
@@ -469,20 +517,30 @@ fn block_bytes(at: u64, len: usize) -> usize {
 
 /// Reports a transfer, or passes it to the I/O workers, once the ring has none of its parts.
 fn end_transfer(image: &Image, id: RequestId, running: &mut Running) {
-    let Some(transfer) = running.transfer.take_if(|_| running.parts == 0) else { return };
+    if running.parts > 0 {
+        return;
+    }
+    let Some(transfer) = running.transfer.take() else { return };
     if !running.has_failed {
         return image.requests.end_own_transfer(id);
     }
+
     image.export.count(Event::Copy, 1);
-    let (at, len) = (transfer.ranges[0].at, transfer.ranges.iter().map(|it| it.len as usize).sum());
+    let at = transfer.ranges[0].at;
+    let len = transfer.ranges.iter().map(|range| range.len as usize).sum();
+
     // A verified read can begin before its request.
     let from = running.position(at).max(running.taken.done);
     running.copied_from = Some(from.min(running.copied_from.unwrap_or(usize::MAX)));
-    let copy = (transfer.direction == Direction::Write).then(|| {
-        let mut copy = Buffer::new(len);
-        running.buffers(at, len).read(&running.taken.memory, &mut copy);
-        copy
-    });
-    // A write without data fails.
-    image.requests.pass_transfer(id, transfer, copy.filter(|_| !has_faulted()));
+
+    let mut copy = None;
+    if transfer.direction == Direction::Write {
+        let mut data = Buffer::new(len);
+        running.buffers(at, len).read(&running.taken.memory, &mut data);
+        // After a fault, the copy may not be the guest's data. A write without data fails.
+        if !has_faulted() {
+            copy = Some(data);
+        }
+    }
+    image.requests.pass_transfer(id, transfer, copy);
 }

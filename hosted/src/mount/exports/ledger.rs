@@ -1,6 +1,10 @@
 //! The ledger: the part of an export's state that changes with each request, in a page of shared
 //! memory that outlasts the process. Its layout crosses releases.
 //!
+//! A guest's requests end out of order, so its queues do not show which were in flight at a crash.
+//! The ledger has an *entry* for each, from which the next process repeats them. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * Each change is one atomic store, so a kill between any two leaves a valid ledger.
@@ -33,6 +37,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Its word in the ledger. From the top, 16 bits each: state, used position, queue and head.
     fn emit(self, state: u64, position: u16) -> u64 {
         state << 48 | u64::from(position) << 32 | (self.queue as u64) << 16 | u64::from(self.head)
     }
@@ -88,6 +93,7 @@ impl Ledger {
         position: u16,
         add: impl FnOnce() -> R,
     ) -> R {
+        // After a crash between the two stores, the position shows whether `add` has happened.
         self.store(entry.slot, entry.emit(COMPLETING, position));
         let result = add();
         self.store(entry.slot, 0);
@@ -97,19 +103,24 @@ impl Ledger {
 
     /// The heads of a queue's requests that are not in its used ring, which is at `position`.
     pub(super) fn unfinished(&self, queue: usize, position: u16) -> Vec<u16> {
-        let head = |slot| {
+        let mut heads = Vec::new();
+        for slot in 0..REQUESTS_MAX {
             let word = self.load(slot);
             let entry = Entry { slot, queue, head: word as u16 };
-            [entry.emit(TAKEN, 0), entry.emit(COMPLETING, position)]
-                .contains(&word)
-                .then_some(entry.head)
-        };
-        (0..REQUESTS_MAX).filter_map(head).collect()
+
+            // A completion has not happened if the used ring is still at its position.
+            if word == entry.emit(TAKEN, 0) || word == entry.emit(COMPLETING, position) {
+                heads.push(entry.head);
+            }
+        }
+        heads
     }
 
     /// Removes all requests.
     pub(super) fn clear(&mut self) {
-        (0..REQUESTS_MAX).for_each(|slot| self.store(slot, 0));
+        for slot in 0..REQUESTS_MAX {
+            self.store(slot, 0);
+        }
         self.used = 0;
     }
 

@@ -1,5 +1,9 @@
 //! The memory that a peer shares: that of the guest, and the log of the pages written to it.
 //!
+//! The peer passes both as descriptors, which the mount maps. The peer stays in control of those
+//! files, and must not be able to block or kill the mount through them. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * Only shared memory is mapped, so a page fault waits for no file system.
@@ -38,11 +42,13 @@ thread_local! {
     static HAS_FAULTED: AtomicBool = const { AtomicBool::new(false) };
 }
 
+/// Replaces the mapping of a peer in which an access has faulted. Any other fault is fatal.
 extern "C" fn on_bus_error(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
     // SAFETY: the kernel passes a valid record, which has an address for this signal.
     let at = unsafe { (*info).si_addr() }.addr();
+
     let find = |all: &RefCell<Vec<Range<usize>>>| {
-        all.try_borrow().ok()?.iter().find(|it| it.contains(&at)).cloned()
+        all.try_borrow().ok()?.iter().find(|range| range.contains(&at)).cloned()
     };
     let replace = |range: Range<usize>| {
         let start = std::ptr::with_exposed_provenance_mut(range.start);
@@ -51,6 +57,7 @@ extern "C" fn on_bus_error(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
         unsafe { mmap_anonymous(start, range.len(), ProtFlags::READ | ProtFlags::WRITE, flags) }
             .is_ok()
     };
+
     if MAPPED.try_with(find).ok().flatten().is_some_and(replace) {
         HAS_FAULTED.with(|flag| flag.store(true, Ordering::SeqCst));
     } else {
@@ -100,8 +107,12 @@ pub(super) struct Mappings {
 impl Mappings {
     pub(super) fn restore(SavedMappings { regions, log }: SavedMappings) -> io::Result<Mappings> {
         let mut mappings = Mappings::default();
-        regions.into_iter().try_for_each(|(region, file)| mappings.add(region, file))?;
-        log.map_or(Ok(()), |(file, offset, bytes)| mappings.set_log(file, offset, bytes))?;
+        for (region, file) in regions {
+            mappings.add(region, file)?;
+        }
+        if let Some((file, offset, bytes)) = log {
+            mappings.set_log(file, offset, bytes)?;
+        }
         Ok(mappings)
     }
 
@@ -114,6 +125,7 @@ impl Mappings {
             let mapping = self.guest.find_region(GuestAddress(region.guest_phys_addr));
             source(mapping.expect("each region is mapped")).map(|(file, ..)| (*region, file))
         };
+
         let regions = self.regions.iter().map(save).collect::<io::Result<_>>()?;
         Ok(SavedMappings { regions, log: self.log.as_ref().map(source).transpose()? })
     }
@@ -142,20 +154,24 @@ impl Mappings {
         self.guest.iter().map(|region| &**region).chain(&self.log)
     }
 
+    /// Maps a part of a file, if that is shared memory and within the limits.
     fn map(&self, file: Fd, offset: u64, bytes: u64) -> io::Result<MmapRegion> {
         let file = File::from(file.0);
+        // Only the files of shared memory have seals.
         if fcntl_get_seals(&file).is_err() {
             return Err(io::Error::other(
                 "guest memory must be a memfd, or a file of tmpfs or hugetlbfs",
             ));
         }
+
         // A mapping of huge pages can only be replaced as whole pages.
         let page = u64::try_from(fstatfs(&file)?.f_bsize).map_err(io::Error::other)?;
         let is_whole = page <= rustix::param::page_size() as u64 || bytes.is_multiple_of(page);
-        let mapped: u64 = self.all().map(|it| it.size() as u64).sum();
+        let mapped: u64 = self.all().map(|mapping| mapping.size() as u64).sum();
         if !is_whole || bytes > BYTES_MAX - mapped {
             return Err(io::Error::other("guest memory has an unsupported size"));
         }
+
         let region = MmapRegion::from_file(FileOffset::new(file, offset), bytes as usize)
             .map_err(io::Error::other)?;
         let action = SigAction::new(
@@ -175,9 +191,9 @@ impl Mappings {
 
     /// Gives the handler the present mappings.
     fn publish(&self) {
-        let range = |it: &MmapRegion| {
-            let start = it.as_ptr().expose_provenance();
-            start..start + it.size()
+        let range = |mapping: &MmapRegion| {
+            let start = mapping.as_ptr().expose_provenance();
+            start..start + mapping.size()
         };
         MAPPED.set(self.all().map(range).collect());
     }
@@ -186,9 +202,11 @@ impl Mappings {
     pub(super) fn add(&mut self, region: Region, file: Fd) -> io::Result<()> {
         let mapping = self.map(file, region.mmap_offset, region.memory_size)?;
         let placed = GuestRegionMmap::new(mapping, GuestAddress(region.guest_phys_addr));
-        let placed = placed
-            .filter(|_| self.regions.len() < REGIONS_MAX)
-            .ok_or(io::ErrorKind::InvalidInput)?;
+        let placed = placed.ok_or(io::ErrorKind::InvalidInput)?;
+        if self.regions.len() >= REGIONS_MAX {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+
         self.guest =
             Arc::new(self.guest.insert_region(Arc::new(placed)).map_err(io::Error::other)?);
         self.regions.push(region);
@@ -208,7 +226,8 @@ impl Mappings {
 
     /// Removes all regions of guest memory.
     pub(super) fn clear(&mut self) {
-        (self.guest, self.regions) = Default::default();
+        self.guest = Arc::default();
+        self.regions = Vec::new();
         self.publish();
     }
 
@@ -221,7 +240,11 @@ impl Mappings {
 
     /// Records that these bytes of guest memory have been written, as far as the log reaches.
     pub(super) fn mark_written(&self, start: GuestAddress, bytes: usize) {
-        let Some(log) = self.log.as_ref().filter(|_| self.is_logging) else { return };
+        if !self.is_logging {
+            return;
+        }
+        let Some(log) = &self.log else { return };
+
         for page in start.0 / LOG_PAGE..start.0.saturating_add(bytes as u64).div_ceil(LOG_PAGE) {
             if let Ok(bits) = log.get_atomic_ref::<AtomicU8>((page / 8) as usize) {
                 bits.fetch_or(1 << (page % 8), Ordering::SeqCst);
@@ -231,8 +254,11 @@ impl Mappings {
 
     /// Undoes the effect of mlockall(2), which the mount repeats for each new client.
     pub(super) fn unlock(&self) -> io::Result<()> {
-        // SAFETY: each range is one whole mapping, and none of its bytes changes.
-        Ok(self.all().try_for_each(|it| unsafe { munlock(it.as_ptr().cast(), it.size()) })?)
+        for mapping in self.all() {
+            // SAFETY: the range is one whole mapping, and none of its bytes changes.
+            unsafe { munlock(mapping.as_ptr().cast(), mapping.size()) }?;
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,13 @@
 //! The ownership of an image: which guest may use it, and how it changes hands.
 //!
-//! This does no I/O. It names one call of the client at a time, so the simulator runs it too.
+//! Two guests that write one image corrupt it. So does a guest that continues after another has
+//! written, or after its own acknowledged writes were lost. Cluster-wide fcntl locks exclude the
+//! first case. They end with a crash, so the image also has a *mark*, which records its last
+//! writer. The [`Claim`] is what the export knows of its guest, and outlasts the process. See
+//! `docs/internals/mount/disks.md`.
+//!
+//! This does no I/O. It names one call of the client at a time, so the simulator runs it too. The
+//! *plan* is the list of the next steps. When it is empty, `decide` makes a new one.
 //!
 //! ```text
 //!              lock, verify              mark as dirty, sync
@@ -43,8 +50,9 @@ use steps::{DENIES_WRITES, HANDS_OVER, IS_EXPORTED, Stage, Step, TEST_PATH, UNLO
 
 /// How long a holder that responds may take to hand the locks over.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a call is repeated, and the same after [`LOCK_TIMEOUT`].
+/// The pause before a call is repeated.
 const RETRY: Duration = Duration::from_millis(20);
+/// The pause before an announcement is repeated, or an attempt to lock after [`LOCK_TIMEOUT`].
 const SLOW_RETRY: Duration = Duration::from_millis(500);
 
 /// The ownership of one export.
@@ -59,6 +67,7 @@ pub struct Ownership {
     retry_at: Option<Instant>,
     /// When the export is announced again, since another lock has prevented that.
     announce_at: Option<Instant>,
+    /// Since when the guest waits for the locks.
     waits_since: Option<Instant>,
     /// Since when only a migration's source has kept a booting guest waiting.
     yields_since: Option<Instant>,
@@ -83,19 +92,22 @@ impl Ownership {
     /// Begins or continues a claim. The generations follow from the `random` number.
     #[must_use]
     pub fn new(image: OpenImage, claim: Claim, random: u64) -> Ownership {
+        let mut plan = VecDeque::new();
         // A reload may have come just before the unlock.
-        let unlock = (!claim.is_owner && claim.expected_until.is_none()).then_some(UNLOCK);
+        if !claim.is_owner && claim.expected_until.is_none() {
+            plan.push_back(UNLOCK);
+        }
         // Or before the path was locked.
-        let lock_path = claim.path_lock.map(Step::LockPath);
+        if let Some(lock) = claim.path_lock {
+            plan.push_back(Step::LockPath(lock));
+        }
+        plan.push_back(Step::Announce(IS_EXPORTED));
+
         Ownership {
             image,
             claim,
             stage: Stage::Unlocked,
-            plan: unlock
-                .into_iter()
-                .chain(lock_path)
-                .chain([Step::Announce(IS_EXPORTED)])
-                .collect(),
+            plan,
             is_calling: false,
             retry_at: None,
             announce_at: None,
@@ -126,7 +138,8 @@ impl Ownership {
         self.stage != Stage::Unlocked && !self.claim.has_left
     }
 
-    /// Whether its other requests may run. See [`want_write`](Self::want_write).
+    /// Whether the guest's requests other than reads may run.
+    /// See [`want_write`](Self::want_write).
     #[must_use]
     pub fn may_write(&self) -> bool {
         self.stage == Stage::Writing && !self.claim.has_left
@@ -204,7 +217,9 @@ impl Ownership {
 
     /// A peer has connected. It `had_other_file` on an earlier connection, as far as is known.
     pub fn handle_connect(&mut self, peer: Peer, had_other_file: bool) {
-        (self.claim.peer, self.claim.is_connected, self.claim.must_probe) = (peer, true, true);
+        self.claim.peer = peer;
+        self.claim.is_connected = true;
+        self.claim.must_probe = true;
         self.claim.may_have_had_other = had_other_file;
     }
 
@@ -223,8 +238,13 @@ impl Ownership {
         mutant!(PausedGuestUnlocks => let is_migrating = true);
         if self.claim.guest == Guest::Running {
             self.claim.guest = if is_migrating { Guest::Departed } else { Guest::Stopped };
-            (self.waits_since, self.wants_write) = (None, false);
-            self.attr.take_if(|_| self.stage != Stage::Unlocked);
+            self.waits_since = None;
+            self.wants_write = false;
+
+            // The guest has run since the attributes were read.
+            if self.stage != Stage::Unlocked {
+                self.attr = None;
+            }
         }
     }
 
@@ -232,7 +252,8 @@ impl Ownership {
     pub fn handle_disconnect(&mut self) {
         self.handle_stop(false);
         self.claim.has_left |= self.claim.guest != Guest::New;
-        (self.claim.guest, self.claim.is_connected) = (Guest::New, false);
+        self.claim.guest = Guest::New;
+        self.claim.is_connected = false;
     }
 
     /// A request waits for [`may_write`](Self::may_write).
@@ -260,8 +281,11 @@ impl Ownership {
     /// When [`poll_call`](Self::poll_call) is due without another event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
+        if self.is_calling {
+            return None;
+        }
         let idle = self.claim.expected_until.map(Instant).into_iter().chain(self.announce_at).min();
-        self.retry_at.or(idle).filter(|_| !self.is_calling)
+        self.retry_at.or(idle)
     }
 
     /// The next call, whose result must be passed to [`handle_answer`](Self::handle_answer).
@@ -271,6 +295,7 @@ impl Ownership {
             if self.plan.is_empty() {
                 self.plan = self.decide(now).into();
             }
+
             let step = *self.plan.front()?;
             if let Step::LockPath(lock) = step {
                 self.claim.path_lock = Some(lock);
@@ -279,39 +304,54 @@ impl Ownership {
                 self.is_calling = true;
                 return Some(call);
             }
+
             self.plan.pop_front();
-            match step {
-                Step::Enter(stage) => self.enter(stage),
-                Step::EndProbes => self.claim.must_probe = false,
-                Step::UnlockPath(_) => self.claim.path_lock = None,
-                Step::Reserve { is_unwritten } => {
-                    self.attr.take().into_iter().for_each(|attr| self.reserve(&attr, is_unwritten));
-                }
-                Step::Pause => {
-                    let pause = if self.is_overdue(now) { SLOW_RETRY } else { RETRY };
-                    self.retry_at = Some(now.plus(pause));
-                }
-                _ => {}
-            }
+            self.take_local_step(now, step);
         }
         None
     }
 
+    /// Carries out a step that needs no call.
+    fn take_local_step(&mut self, now: Instant, step: Step) {
+        match step {
+            Step::Enter(stage) => self.enter(stage),
+            Step::EndProbes => self.claim.must_probe = false,
+            Step::UnlockPath(_) => self.claim.path_lock = None,
+            Step::Reserve { is_unwritten } => {
+                if let Some(attr) = self.attr.take() {
+                    self.reserve(&attr, is_unwritten);
+                }
+            }
+            Step::Pause => {
+                let pause = if self.is_overdue(now) { SLOW_RETRY } else { RETRY };
+                self.retry_at = Some(now.plus(pause));
+            }
+            _ => {}
+        }
+    }
+
+    /// The next plan, which is empty if there is nothing to do.
     fn decide(&mut self, now: Instant) -> Vec<Step> {
         if self.announce_at.take_if(|at| *at <= now).is_some() {
             return vec![Step::Announce(IS_EXPORTED)];
         }
+
+        // A guest that was expected has not come back in time.
         let runs = self.claim.guest == Guest::Running && !self.claim.has_left;
         if self.claim.expected_until.take_if(|at| *at <= now.0).is_some() && !runs {
             self.claim.refusal = None;
             return vec![Step::Sync, UNLOCK];
         }
-        let wanted = self.image.path_id.zip(self.claim.user(self.image.ino));
-        match (self.claim.path_lock, wanted.map(|(id, (_, ino))| [id, ino.0])) {
+
+        // The lock of the path must name the file that the guest has.
+        let user = self.claim.user(self.image.ino);
+        let wanted = self.image.path_id.zip(user).map(|(path_id, (_, ino))| [path_id, ino.0]);
+        match (self.claim.path_lock, wanted) {
             (Some(held), wanted) if wanted != Some(held) => return vec![Step::UnlockPath(held[0])],
             (None, Some(wanted)) => return vec![Step::LockPath(wanted)],
             _ => {}
         }
+
         match self.stage {
             Stage::Unlocked if self.claim.has_left && !self.claim.is_owner => {
                 self.claim = self.claim.for_next_guest();
@@ -328,34 +368,46 @@ impl Ownership {
             Stage::Reading if std::mem::take(&mut self.claim.is_handing_over) => {
                 vec![Step::Unlock(HANDS_OVER, HANDS_OVER)]
             }
-            Stage::Reading if self.wants_write => {
-                let mark = Mark { is_dirty: true, peer: self.claim.peer.id, ..self.own_mark() };
-                if self.mark == Mark::default() && !self.image.is_shared {
-                    // fallocate(2) records a reservation only from the first mark on.
-                    let reserve = Step::Reserve { is_unwritten: true };
-                    return vec![Step::WriteMark(mark), Step::Stat, Step::ReadAllocated, reserve];
-                }
-                vec![Step::WriteMark(mark), Step::Sync, Step::Enter(Stage::Writing)]
-            }
+            Stage::Reading if self.wants_write => self.plan_first_write(),
             Stage::Unlocked | Stage::Reading | Stage::Writing => Vec::new(),
         }
     }
 
+    /// The next steps for an owner whose guest wants to write: the mark becomes dirty, durably.
+    fn plan_first_write(&self) -> Vec<Step> {
+        let mark = Mark { is_dirty: true, peer: self.claim.peer.id, ..self.own_mark() };
+        if self.mark == Mark::default() && !self.image.is_shared {
+            // fallocate(2) records a reservation only from the first mark on.
+            let reserve = Step::Reserve { is_unwritten: true };
+            return vec![Step::WriteMark(mark), Step::Stat, Step::ReadAllocated, reserve];
+        }
+        vec![Step::WriteMark(mark), Step::Sync, Step::Enter(Stage::Writing)]
+    }
+
+    /// The steps that take the locks, and then read what `judge` needs.
     fn plan_acquisition(&mut self, now: Instant) -> Vec<Step> {
-        self.yields_since = self.waits_since.and(self.yields_since);
-        self.waits_since.get_or_insert(now);
+        if self.waits_since.is_none() {
+            self.waits_since = Some(now);
+            self.yields_since = None;
+        }
+
         let writes = if self.image.is_writable { Step::Lock(WRITES) } else { Step::Test(WRITES) };
         let mut plan = if self.claim.is_arriving() { TEST_PATH.to_vec() } else { Vec::new() };
         plan.extend([Step::Lock(DENIES_WRITES), writes]);
+
+        // A guest that boots lets the destination of a migration go first, for a while.
         if self.claim.is_booting()
             && self.yields_since.is_none_or(|at| now.since(at) < LOCK_TIMEOUT)
         {
             plan.push(Step::Test(HANDS_OVER));
         }
+
         plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadAllocated, Step::ReadMark]);
         let has_kept_locks = self.claim.expected_until.is_some()
             || (self.claim.is_owner && self.claim.mtimes.is_none());
-        plan.extend((!has_kept_locks).then_some(Step::TrySync));
+        if !has_kept_locks {
+            plan.push(Step::TrySync);
+        }
         plan.push(Step::Enter(Stage::Reading));
         plan
     }
@@ -370,43 +422,59 @@ impl Ownership {
             return vec![Step::Sync];
         }
         let Some(attr) = self.attr else { return vec![Step::Stat] };
+
         // No flush on another host would report the error.
         if self.mark.is_dirty && self.image.is_writable && !self.claim.has_sync_error {
             let mark = Mark { is_dirty: false, mtime: nanoseconds(attr.mtime), ..self.own_mark() };
             return vec![Step::WriteMark(mark), Step::TrySync];
         }
+
         if !has_departed && !self.claim.has_left {
             return Vec::new();
         }
-        if !self.claim.has_left && !std::mem::replace(&mut self.claim.is_handing_over, true) {
+        if !self.claim.has_left && !self.claim.is_handing_over {
+            self.claim.is_handing_over = true;
             return vec![Step::Announce(HANDS_OVER)];
         }
+
+        // If this guest runs here again, another time shows another writer.
         let mtime = nanoseconds(attr.mtime);
-        (self.stage, self.claim.is_owner) = (Stage::Unlocked, false);
+        self.stage = Stage::Unlocked;
+        self.claim.is_owner = false;
         self.claim.mtimes = Some(mtime..=mtime);
         vec![UNLOCK]
     }
 
+    /// The mark as last seen, with the generation and the reservation of this owner.
     fn own_mark(&self) -> Mark {
         let [_, generation] = self.claim.generations.expect("an owner has a generation");
         Mark { generation, reserved_sectors: self.reserved_sectors, ..self.mark }
     }
 
+    /// Changes to a stage, unless what the plan has read refuses the guest.
     fn enter(&mut self, stage: Stage) {
         let attr = self.attr.take();
         match stage {
-            Stage::Writing => (self.owes_sync, self.wants_write) = (true, false),
+            Stage::Writing => {
+                self.owes_sync = true;
+                self.wants_write = false;
+            }
             Stage::Reading => {
                 let attr = attr.expect("the plan has read the attributes");
                 if let Some(refusal) = self.judge(&attr) {
                     return self.refuse(refusal);
                 }
+
                 self.next_generation = self.next_generation.wrapping_add(1);
                 self.claim.generations = Some([self.mark.generation, self.next_generation]);
+
                 // Writes from before a reload may not be durable.
                 let was_owner = self.claim.expected_until.take().is_some() || self.claim.is_owner;
                 self.owes_sync = was_owner && self.image.is_writable;
-                (self.claim.is_owner, self.claim.mtimes, self.waits_since) = (true, None, None);
+                self.claim.is_owner = true;
+                self.claim.mtimes = None;
+                self.waits_since = None;
+
                 self.reserved_sectors = self.mark.reserved_sectors_of(&attr);
                 self.reserve(&attr, !self.mark.is_as_left(&attr));
             }
@@ -440,17 +508,21 @@ impl Ownership {
         mutant!(GuestArrivesAfterLostWrites => let has_arrived = false);
         // A migration's source that reconnects looks like a destination in all other respects.
         let is_superseded = peer.reconnects && ![0, peer.id].contains(&self.mark.peer);
+
         if self.claim.is_arriving() && may_have_had_other {
             Some(Refusal::Deleted)
         } else if self.is_changed(attr) || (has_arrived && is_superseded) {
             Some(Refusal::Changed)
         } else if has_arrived && self.mark.is_dirty {
             Some(Refusal::LostWrites)
+        } else if self.claim.is_booting() && attr.nlink == 0 {
+            Some(Refusal::Deleted)
         } else {
-            (self.claim.is_booting() && attr.nlink == 0).then_some(Refusal::Deleted)
+            None
         }
     }
 
+    /// Whether the generation or the times show another writer. A shared image may have one.
     fn is_changed(&self, attr: &Attr) -> bool {
         mutant!(FormerOwnerResumes => return false);
         !self.image.is_shared
@@ -459,10 +531,13 @@ impl Ownership {
     }
 
     fn refuse(&mut self, refusal: Refusal) {
-        (self.claim.refusal, self.claim.is_owner) = (Some(refusal), false);
-        (self.plan, self.waits_since) = ([UNLOCK].into(), None);
+        self.claim.refusal = Some(refusal);
+        self.claim.is_owner = false;
+        self.plan = [UNLOCK].into();
+        self.waits_since = None;
     }
 
+    /// Whether the guest has waited for the locks for [`LOCK_TIMEOUT`].
     fn is_overdue(&self, now: Instant) -> bool {
         self.waits_since.is_some_and(|since| now.since(since) >= LOCK_TIMEOUT)
     }
@@ -477,8 +552,11 @@ impl Ownership {
         assert!(std::mem::take(&mut self.is_calling), "there was no call");
         let step = self.plan.pop_front().expect("a call has a step");
         self.is_sync_failing = step == Step::Sync && result.is_err();
+
+        // A call that fails again keeps the time of its first failure.
         let earlier = self.failure.take();
         let failure = result.err().map(|error| (error, earlier.map_or(now, |(_, since)| since)));
+
         match (step, result) {
             (_, Err(OpError::Interrupted)) => self.repeat(now, step, earlier),
             (Step::TestPath { .. }, Ok(Reply::FileLock(lock))) => {
@@ -498,7 +576,10 @@ impl Ownership {
             (Step::ReadMark, Ok(_)) => self.mark = Mark::parse(bytes),
             (Step::ReadMark, Err(OpError::NoData | OpError::Range)) => self.mark = Mark::default(),
             // A reserved image must be writable on a volume that is too full for a first mark.
-            (Step::WriteMark(mark), result) => (self.mark, self.warning) = (mark, result.err()),
+            (Step::WriteMark(mark), result) => {
+                self.mark = mark;
+                self.warning = result.err();
+            }
             (Step::Sync, Ok(_)) => self.owes_sync &= self.stage == Stage::Writing,
             (Step::Sync, Err(_)) => {
                 self.claim.has_sync_error = true;
@@ -513,12 +594,14 @@ impl Ownership {
         }
     }
 
+    /// Puts a step back, to be called again after a pause.
     fn repeat(&mut self, now: Instant, step: Step, failure: Option<(OpError, Instant)>) {
         self.failure = failure;
         self.plan.push_front(step);
         self.retry_at = Some(now.plus(RETRY));
     }
 
+    /// Handles a lock of another user, which this step has met.
     fn on_conflict(&mut self, now: Instant, step: Step) {
         // No lock is kept during the pause, in which the rightful owner may need it.
         self.plan = [UNLOCK, Step::Pause].into();
@@ -527,6 +610,7 @@ impl Ownership {
         if !self.is_overdue(now) || self.yields_since.is_some() {
             return;
         }
+
         let timeout = LOCK_TIMEOUT + self.image.recovery;
         mutant!(DeadOwnerRefusesGuest => let timeout = LOCK_TIMEOUT);
         if !self.claim.is_booting() {

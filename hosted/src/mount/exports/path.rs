@@ -1,5 +1,8 @@
 //! The path that an export names.
 //!
+//! An image can be replaced under its name, so an export keeps the path as well as the file. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! The command resolves the part outside the mount, once. The mount resolves the rest with its
 //! client: a thread that waited for its own mount in the kernel would block a reload, and the exit
 //! of a killed process.
@@ -50,11 +53,15 @@ impl ImagePath {
     #[must_use]
     pub fn new(path: &Path, file: BorrowedFd<'_>, mounts: &[MountEntry]) -> Option<ImagePath> {
         let mount = containing_mount(mounts, path)?;
-        (cached_stat(file)?.stx_mnt_id == u64::from(mount.id)).then_some(())?;
+        let is_in_mount = |stat: &Statx| stat.stx_mnt_id == u64::from(mount.id);
+        if !is_in_mount(&cached_stat(file)?) {
+            return None;
+        }
+
         let top =
             rustix::fs::open(&mount.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
         Some(ImagePath {
-            top_ino: cached_stat(&top).filter(|it| it.stx_mnt_id == u64::from(mount.id))?.stx_ino,
+            top_ino: cached_stat(&top).filter(is_in_mount)?.stx_ino,
             top: Fd(top),
             mount_point: mount.path.clone().into(),
             top_in_volume: mount.root.clone().into(),
@@ -66,7 +73,11 @@ impl ImagePath {
     /// The path without symlinks under which the kernel has last known an open regular file.
     #[must_use]
     pub fn of_file(file: BorrowedFd<'_>, mounts: &[MountEntry]) -> Option<ImagePath> {
-        cached_stat(file).filter(|it| FileType::from_raw_mode(it.stx_mode.into()).is_file())?;
+        let stat = cached_stat(file)?;
+        if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
+            return None;
+        }
+
         let name = name_of(file).ok()?;
         let name = name.as_os_str().as_bytes();
         let name = name.strip_suffix(b" (deleted)").unwrap_or(name);
@@ -104,7 +115,8 @@ impl ImagePath {
 
     /// Whether it leads to this file. Waits for the client.
     pub(super) fn leads_to(&self, ino: Ino, requests: &Requests) -> io::Result<bool> {
-        let (mut walk, inbox) = (self.walk(ino), Arc::new(Inbox::new()?));
+        let mut walk = self.walk(ino);
+        let inbox = Arc::new(Inbox::new()?);
         loop {
             let (op, payload) = walk.call();
             let id = requests.submit_internal(&inbox, request(READER, op, payload));
@@ -119,7 +131,7 @@ impl ImagePath {
 /// Ends the locks that the exports with the `chosen` ids have on paths.
 pub(super) fn unlock_paths(requests: &Requests, chosen: impl Fn(u64) -> bool) {
     let locks = requests.client().with(|node, _| Client::file_locks(node));
-    for lock in locks.iter().filter(|it| it.handle == NO_FILE.0 && chosen(it.owner.id)) {
+    for lock in locks.iter().filter(|lock| lock.handle == NO_FILE.0 && chosen(lock.owner.id)) {
         requests.handle_close(lock.file.ino, lock.owner.id);
     }
 }
@@ -134,6 +146,7 @@ pub(super) fn hash(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(*Blake2s256::digest(bytes).first_chunk().expect("it has 32 bytes"))
 }
 
+/// What the kernel has cached of a file. This sends no request to its mount.
 fn cached_stat(file: impl AsFd) -> Option<Statx> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     rustix::fs::statx(file, "", flags, StatxFlags::TYPE | StatxFlags::INO | StatxFlags::MNT_ID).ok()

@@ -1,4 +1,7 @@
 //! The identity of the process that has connected to an export, and the file that it has got.
+//!
+//! The protocol does not say whether a peer has had this disk before, or which file that was. See
+//! `docs/internals/mount/disks.md`.
 
 use super::ownership::Peer;
 use super::path::hash;
@@ -33,7 +36,10 @@ pub(super) struct LastGuest(PathBuf);
 
 impl LastGuest {
     pub(super) fn of(export_id: u64) -> Option<LastGuest> {
-        let dir = rustix::process::geteuid().is_root().then(runtime_dir)?.ok()?;
+        if !rustix::process::geteuid().is_root() {
+            return None;
+        }
+        let dir = runtime_dir().ok()?;
         Some(LastGuest(dir.join(format!("export-{export_id:016x}"))))
     }
 
@@ -44,7 +50,12 @@ impl LastGuest {
     /// Whether this peer has had another file than `ino`.
     pub(super) fn had_other_file(&self, peer: Peer, ino: Ino) -> io::Result<bool> {
         let bytes = unless_missing(fs::read(&self.0))?;
-        let had = bytes.strip_prefix(&peer.id.to_le_bytes()).filter(|_| peer.id != 0);
+        // All peers that could not be identified have this id.
+        if peer.id == 0 {
+            return Ok(false);
+        }
+
+        let had = bytes.strip_prefix(&peer.id.to_le_bytes());
         Ok(had.is_some_and(|had| had != ino.0.to_le_bytes()))
     }
 
@@ -54,5 +65,8 @@ impl LastGuest {
 }
 
 fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
-    result.or_else(|it| if it.kind() == ErrorKind::NotFound { Ok(T::default()) } else { Err(it) })
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
 }

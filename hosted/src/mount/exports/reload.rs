@@ -1,4 +1,8 @@
 //! The exports in a reload, to which the rules of [`saved`] apply, and after a crash.
+//!
+//! Each export keeps its own state up to date in its [`Store`]. So the next process needs only the
+//! list of the exports. A reload sends that through a socket, with the handles of the open files.
+//! For a crash, the watchdog holds it in a slot. See `docs/internals/mount/disks.md`.
 
 use super::calls::Requests;
 use super::ledger::Ledger;
@@ -28,8 +32,9 @@ impl Table {
     /// Updates the list that the watchdog keeps. An outdated one would bring removed exports back.
     pub(super) fn save(&self) {
         let Some(slot) = &self.for_restart else { return };
-        let exports = self.all.iter().map(|it| (&it.spec, &it.store)).collect();
-        if let Err(error) = Bundle::of(&SavedTable { exports }).and_then(|it| slot.replace(&it)) {
+        let exports = self.all.iter().map(|export| (&export.spec, &export.store)).collect();
+        let saved = Bundle::of(&SavedTable { exports }).and_then(|bundle| slot.replace(&bundle));
+        if let Err(error) = saved {
             let error = slot.clear().err().unwrap_or(error);
             log::warn(&format!("the exports would not outlast a crash: {error}"));
         }
@@ -56,8 +61,10 @@ struct SavedExport<S = Spec, T = Store> {
 impl DiskExports {
     /// Saves the exports, which are at rest.
     pub fn save(&self) -> io::Result<saved::Disks> {
-        let ((ours, theirs), table) = (UnixStream::pair()?, locked(&self.0));
+        let (ours, theirs) = UnixStream::pair()?;
+        let table = locked(&self.0);
         ours.set_nonblocking(true)?;
+
         for export in &table.all {
             let control = locked(&export.control);
             let (handle, size) = control.opened.map(|(handle, size)| (handle.0, size)).unzip();
@@ -65,7 +72,9 @@ impl DiskExports {
                 let socket = &export.spec.socket;
                 return Err(io::Error::other(format!("the export {socket} cannot save its state")));
             }
-            let (refused, store) = (control.refusal.is_some(), Some(&export.store));
+
+            let refused = control.refusal.is_some();
+            let store = Some(&export.store);
             let saved = SavedExport { spec: &export.spec, handle, size, refused, store };
             Bundle::of(&saved)?.send(&ours)?;
         }
@@ -79,13 +88,15 @@ impl DiskExports {
             is_too_new || locked(&export.control).peer.is_some()
         };
         let all = &locked(&self.0).all;
-        let (count, at_risk) = (all.len() as u64, all.iter().filter(is_at_risk).count() as u64);
+        let count = all.len() as u64;
+        let at_risk = all.iter().filter(is_at_risk).count() as u64;
         (count > 0).then_some(Record::DiskExports { count, at_risk })
     }
 
     /// A slot that has the exports from now on.
     pub fn keep_for_restart(&self) -> io::Result<Slot> {
-        let (mut table, slot) = (locked(&self.0), Slot::new()?);
+        let mut table = locked(&self.0);
+        let slot = Slot::new()?;
         table.for_restart = Some(slot.try_clone()?);
         table.save();
         Ok(slot)
@@ -99,44 +110,58 @@ impl DiskExports {
         crashed: Option<Slot>,
     ) {
         locked(&requests.disks().0).is_serverless = is_serverless;
-        let start = |spec, store, origin| {
-            DiskExports::start(requests, spec, store, origin).map(drop).map_err(io::Error::other)
-        };
-        let report = |result: io::Result<()>| {
-            result.unwrap_or_else(|error| {
-                fault::report(
-                    IncidentKind::Error,
-                    &[],
-                    &format!("an export has ended: {error}; add it again"),
-                );
-            });
-        };
-        if let Some((count, Fd(socket))) = reloaded.disk_count.zip(reloaded.disks) {
-            let start_next = || {
-                let SavedExport { spec, handle, size, refused, store } =
-                    Bundle::receive(&socket)?.parse()?;
-                let handle = handle.map(Handle);
-                let upgraded = Origin::Upgraded { opened: handle.zip(size), is_refused: refused };
-                match store {
-                    Some(store) => start(spec, store, Origin::Reloaded(handle)),
-                    None => start(spec, Store::new()?, upgraded),
-                }
-            };
-            (0..count).for_each(|_| report(start_next()));
+
+        if let Some((count, socket)) = reloaded.disk_count.zip(reloaded.disks) {
+            for _ in 0..count {
+                report_failure(DiskExports::continue_reloaded(requests, &socket));
+            }
         }
+
         // Version 0.4 keeps the locks of the exports that it removes.
-        let ids: Vec<u64> = locked(&requests.disks().0).all.iter().map(|it| it.spec.id()).collect();
+        let ids: Vec<u64> =
+            locked(&requests.disks().0).all.iter().map(|export| export.spec.id()).collect();
         unlock_paths(requests, |id| !ids.contains(&id));
+
         if let Some(slot) = crashed {
-            let table = raise_file_limit().and_then(|()| slot.read()?.parse::<SavedTable>());
-            report(table.and_then(|SavedTable { exports }| {
-                exports
-                    .into_iter()
-                    .for_each(|(spec, store)| report(start(spec, store, Origin::Crashed)));
-                // The old watchdog must not keep the mount busy.
-                slot.clear()
-            }));
+            report_failure(DiskExports::continue_crashed(requests, &slot));
         }
+    }
+
+    /// Starts the next export that a reloaded process has sent through this socket.
+    fn continue_reloaded(requests: &Arc<Requests>, Fd(socket): &Fd) -> io::Result<()> {
+        let SavedExport { spec, handle, size, refused, store } =
+            Bundle::receive(socket)?.parse()?;
+        let handle = handle.map(Handle);
+
+        let (store, origin) = match store {
+            Some(store) => (store, Origin::Reloaded(handle)),
+            None => {
+                (Store::new()?, Origin::Upgraded { opened: handle.zip(size), is_refused: refused })
+            }
+        };
+        DiskExports::start(requests, spec, store, origin).map(drop).map_err(io::Error::other)
+    }
+
+    /// Starts the exports that a crashed process has left in this slot.
+    fn continue_crashed(requests: &Arc<Requests>, slot: &Slot) -> io::Result<()> {
+        raise_file_limit()?;
+        let SavedTable { exports } = slot.read()?.parse::<SavedTable>()?;
+
+        for (spec, store) in exports {
+            let started = DiskExports::start(requests, spec, store, Origin::Crashed);
+            report_failure(started.map(drop).map_err(io::Error::other));
+        }
+
+        // The old watchdog must not keep the mount busy.
+        slot.clear()
+    }
+}
+
+/// Reports an export that could not be continued.
+fn report_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        let message = format!("an export has ended: {error}; add it again");
+        fault::report(IncidentKind::Error, &[], &message);
     }
 }
 

@@ -1,5 +1,9 @@
 //! The requests of a virtio block device, parsed from untrusted descriptors.
 //!
+//! A request is a chain of *descriptors*, each of which names a buffer in guest memory. Its *input*
+//! is a header and any data to write. Its *output* is room for any data to read, and for a status
+//! byte. The guest can change all of that at any time. See `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * Each descriptor and each header is read once.
@@ -33,11 +37,13 @@ pub(super) struct Disk {
 pub struct Buffers(Vec<(GuestAddress, usize)>);
 
 impl Buffers {
+    /// Appends a buffer, split where a region ends. Returns `None` if it leaves guest memory.
     fn push(&mut self, memory: &GuestMemoryMmap, mut at: GuestAddress, mut len: u64) -> Option<()> {
         while len > 0 {
             let part = len.min(memory.find_region(at)?.last_addr().0 - at.0 + 1);
             self.0.push((at, part as usize));
-            (at, len) = (GuestAddress(at.0 + part), len - part);
+            at = GuestAddress(at.0 + part);
+            len -= part;
         }
         Some(())
     }
@@ -56,14 +62,17 @@ impl Buffers {
 
     /// Those of its bytes that are in a range.
     pub(super) fn within(&self, range: Range<usize>) -> Buffers {
-        let mut end = 0;
-        let cut = |&(at, len): &(GuestAddress, usize)| {
-            let start = end;
-            end += len;
-            let (from, to) = (start.max(range.start), end.min(range.end));
-            (from < to).then(|| (GuestAddress(at.0 + (from - start) as u64), to - from))
-        };
-        Buffers(self.0.iter().filter_map(cut).collect())
+        let mut parts = Vec::new();
+        let mut start = 0;
+        for &(at, len) in &self.0 {
+            let from = start.max(range.start);
+            let to = (start + len).min(range.end);
+            if from < to {
+                parts.push((GuestAddress(at.0 + (from - start) as u64), to - from));
+            }
+            start += len;
+        }
+        Buffers(parts)
     }
 
     /// The buffers, in the memory with which they were parsed.
@@ -76,7 +85,10 @@ impl Buffers {
 
     /// Copies from the buffers, as far as both reach.
     pub(super) fn read(&self, memory: &GuestMemoryMmap, bytes: &mut [u8]) {
-        self.slices(memory).fold(0, |done, slice| done + slice.copy_to(&mut bytes[done..]));
+        let mut done = 0;
+        for slice in self.slices(memory) {
+            done += slice.copy_to(&mut bytes[done..]);
+        }
     }
 
     /// Copies to the buffers, as far as both reach.
@@ -163,21 +175,29 @@ impl DiskRequest {
         size: u64,
         is_read_only: bool,
     ) -> Result<DiskRequest, &'static str> {
-        let (mut input, mut output, mut is_whole) = (Buffers::default(), Buffers::default(), false);
+        let mut input = Buffers::default();
+        let mut output = Buffers::default();
+        let mut is_whole = false;
         for descriptor in chain.take(DESCRIPTORS_MAX.into()) {
-            let buffers = match descriptor.is_write_only() {
-                true => &mut output,
-                false if output.0.is_empty() => &mut input,
-                false => return Err("a request has input after its output"),
+            let buffers = if descriptor.is_write_only() {
+                &mut output
+            } else if output.0.is_empty() {
+                &mut input
+            } else {
+                return Err("a request has input after its output");
             };
             let pushed = buffers.push(memory, descriptor.addr(), descriptor.len().into());
             pushed.ok_or("a request has a buffer outside guest memory")?;
             is_whole = !descriptor.has_next();
         }
-        let (given, room) = (input.bytes(), output.bytes());
+
+        // The input begins with the header, and the output ends with the status byte.
+        let given = input.bytes();
+        let room = output.bytes();
         if !is_whole || given < RECORD_BYTES || room == 0 {
             return Err("a request is incomplete, or too long");
         }
+
         let [kind, sector] = input.record(memory);
         let kind = kind as u32;
         let data = match kind {
@@ -185,6 +205,7 @@ impl DiskRequest {
             _ => input.within(RECORD_BYTES..given),
         };
         let len = data.bytes() as u64;
+
         let command = match kind {
             // There is data in the wrong direction.
             _ if given + room > RECORD_BYTES + data.bytes() + 1 => {
@@ -210,22 +231,24 @@ impl DiskRequest {
 /// The command for `len` bytes from a sector on, if those are whole sectors of the disk.
 fn place(sector: u64, len: u64, size: u64, command: impl FnOnce(u64) -> Command) -> Command {
     let at = sector.saturating_mul(SECTOR);
-    match len {
-        _ if at.saturating_add(len) > size || !len.is_multiple_of(SECTOR) => {
-            Command::End(Status::Error)
-        }
-        0 => Command::End(Status::Ok),
-        _ => command(at),
+    if at.saturating_add(len) > size || !len.is_multiple_of(SECTOR) {
+        Command::End(Status::Error)
+    } else if len == 0 {
+        Command::End(Status::Ok)
+    } else {
+        command(at)
     }
 }
 
 /// The command for a range to discard or zero.
 fn zero([sector, rest]: [u64; 2], is_discard: bool, size: u64) -> Command {
-    let (sectors, flags) = (rest as u32, (rest >> 32) as u32);
+    let sectors = rest as u32;
+    let flags = (rest >> 32) as u32;
     let known = if is_discard { 0 } else { blk::VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP };
     if flags & !known != 0 || sectors > ZEROED_SECTORS_MAX {
         return Command::End(Status::Unsupported);
     }
+
     let len = u64::from(sectors) * SECTOR;
     place(sector, len, size, |at| Command::Zero {
         at,

@@ -26,7 +26,8 @@ impl Settings {
     /// These settings with this value of `--no-space`.
     #[must_use]
     pub fn with_no_space(&self, given: Option<NoSpace>) -> Settings {
-        let (no_space, never_waits) = (given.unwrap_or_default(), given == Some(NoSpace::Fail));
+        let no_space = given.unwrap_or_default();
+        let never_waits = given == Some(NoSpace::Fail);
         Settings { no_space, never_waits, ..self.clone() }
     }
 

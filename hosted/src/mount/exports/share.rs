@@ -33,11 +33,13 @@ impl Share {
         if self.requests == 0 {
             self.busy.fetch_add(1, Ordering::Relaxed);
         }
-        (self.requests, self.bytes) = (self.requests + 1, self.bytes + bytes);
+        self.requests += 1;
+        self.bytes += bytes;
     }
 
     pub(super) fn end(&mut self, bytes: usize) {
-        (self.requests, self.bytes) = (self.requests - 1, self.bytes - bytes);
+        self.requests -= 1;
+        self.bytes -= bytes;
         if self.requests == 0 {
             self.busy.fetch_sub(1, Ordering::Relaxed);
         }

@@ -33,6 +33,7 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// The disk's serial number: the one that was given, or else the inode number.
     pub(super) fn serial(&self) -> String {
         let given = locked(&self.settings).serial.clone();
         given.unwrap_or_else(|| locked(&self.target).ino.0.to_string())
@@ -46,8 +47,9 @@ impl Spec {
     /// A number for the exports between which a guest can migrate. Many guests can read one path,
     /// and only their serial numbers tell them apart.
     pub(super) fn path_id(&self) -> Option<u64> {
-        let serial = locked(&self.settings).serial.clone().filter(|_| self.is_read_only);
-        Some(locked(&self.target).path.as_ref()?.id(&serial.unwrap_or_default()))
+        let serial = locked(&self.settings).serial.clone();
+        let qualifier = if self.is_read_only { serial.unwrap_or_default() } else { String::new() };
+        Some(locked(&self.target).path.as_ref()?.id(&qualifier))
     }
 }
 
@@ -71,15 +73,17 @@ pub struct Target {
 impl Target {
     /// Begins to resolve the path. Without one, the file only needs to have any name.
     pub(super) fn walk(&self) -> Walk {
-        let itself = || Walk::new((self.ino, "/".as_ref()), "".as_ref(), true, self.ino);
-        self.path.as_ref().map_or_else(itself, |path| path.walk(self.ino))
+        match &self.path {
+            Some(path) => path.walk(self.ino),
+            None => Walk::new((self.ino, "/".as_ref()), "".as_ref(), true, self.ino),
+        }
     }
 
     /// The file's name, as far as it is known.
     pub(super) fn name(&self) -> String {
-        match self.path.as_ref().filter(|_| self.is_successor) {
-            Some(path) => path.text(),
-            None => name_of(self.file.as_fd()).unwrap_or_default().to_string_lossy().into_owned(),
+        match &self.path {
+            Some(path) if self.is_successor => path.text(),
+            _ => name_of(self.file.as_fd()).unwrap_or_default().to_string_lossy().into_owned(),
         }
     }
 }

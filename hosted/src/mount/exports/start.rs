@@ -14,8 +14,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
 
 impl DiskExports {
     /// Carries out a command's [`Call`].
@@ -26,9 +26,12 @@ impl DiskExports {
     ) -> Result<Value, String> {
         let call = request.parse().map_err(|error| error.to_string())?;
         drop(request);
+
         let disks = requests.disks();
         match call {
-            Call::List { .. } => Ok(locked(&disks.0).all.iter().map(|it| it.report()).collect()),
+            Call::List { .. } => {
+                Ok(locked(&disks.0).all.iter().map(|export| export.report()).collect())
+            }
             Call::Remove { socket, force } => disks.remove(&socket, force).map(Value::from),
             Call::Add(spec) => DiskExports::add(requests, spec, caller),
             Call::Change { socket, new_path, no_space } => {
@@ -64,9 +67,13 @@ impl DiskExports {
             target.path = ImagePath::of_file(target.file.as_fd(), &mounts().unwrap_or_default());
         }
         drop(target);
+
         let mut table = locked(&requests.disks().0);
-        if table.is_paused || table.is_closed {
-            return Err(if table.is_closed { "the mount is ending" } else { RELOADING }.to_owned());
+        if table.is_closed {
+            return Err("the mount is ending".to_owned());
+        }
+        if table.is_paused {
+            return Err(RELOADING.to_owned());
         }
         if table.all.len() >= EXPORTS_MAX {
             return Err(format!("a mount has at most {EXPORTS_MAX} exports; remove one"));
@@ -74,26 +81,28 @@ impl DiskExports {
         if table.find(&spec.socket).is_ok() {
             return Err(format!("{} is exported already; remove that export first", spec.socket));
         }
+
         let spawn = || -> io::Result<Arc<Export>> {
             raise_file_limit()?;
-            let (inbox, (control, counts, latencies)) =
-                (Arc::new(Inbox::new()?), Default::default());
-            let (busy, is_serverless) = (Arc::clone(&table.busy), table.is_serverless);
+            let inbox = Arc::new(Inbox::new()?);
             let export = Arc::new(Export {
                 spec,
                 store,
-                is_serverless,
+                is_serverless: table.is_serverless,
                 inbox,
-                busy,
-                control,
-                counts,
-                latencies,
+                busy: Arc::clone(&table.busy),
+                control: Mutex::default(),
+                counts: Default::default(),
+                latencies: Default::default(),
             });
+
             let worker = Worker::new(Arc::clone(requests), Arc::clone(&export))?;
-            let (requests, own) = (Arc::clone(requests), Arc::clone(&export));
+            let requests = Arc::clone(requests);
+            let own = Arc::clone(&export);
             let run = move || DiskExports::forget(&requests, own, &worker.run(origin));
             std::thread::Builder::new().name("export".to_owned()).spawn(run).map(|_| export)
         };
+
         let export = spawn().map_err(|error| error.to_string())?;
         table.all.push(Arc::clone(&export));
         table.save();

@@ -25,7 +25,8 @@ pub(super) struct Covered(u64);
 
 impl Unsynced {
     pub(super) fn note_change(&mut self, now: Instant) {
-        (self.last, self.changed_at) = (self.last + 1, Some(now));
+        self.last += 1;
+        self.changed_at = Some(now);
     }
 
     /// A write is acknowledged without a sync.
@@ -44,7 +45,10 @@ impl Unsynced {
 
     /// When the export should sync.
     pub(super) fn sync_at(&self) -> Option<Instant> {
-        self.changed_at.filter(|_| self.is_at_risk()).map(|at| at.plus(IDLE))
+        if !self.is_at_risk() {
+            return None;
+        }
+        self.changed_at.map(|at| at.plus(IDLE))
     }
 
     /// Call this before a sync begins.
@@ -52,7 +56,7 @@ impl Unsynced {
         Covered(self.last)
     }
 
-    /// That sync has succeeded.
+    /// A sync that has `covered` these changes has succeeded.
     pub(super) fn note_sync(&mut self, covered: Covered) {
         self.synced = self.synced.max(covered.0);
     }

@@ -1,5 +1,10 @@
 //! The thread of an export: accepts one peer at a time, and moves its guest's requests along.
 //!
+//! The thread serves the socket, the guest's queues and the orders of other threads, so it works in
+//! *turns*: it does what is due, and then sleeps in epoll. Some changes are safe only without
+//! requests in flight. For those it *drains*: it takes no new requests, and lets the others end.
+//! During the pause of a reload it *rests*. See `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * A queue stops, memory goes, a connection ends and the export rests only when no request is in
@@ -58,7 +63,8 @@ impl Peer {
     /// Starts to end the connection after an error.
     fn end(&mut self, export: &Export, error: &io::Error) {
         let has_left = matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
-        if !std::mem::replace(&mut self.is_ending, true) && !has_left {
+        let was_ending = std::mem::replace(&mut self.is_ending, true);
+        if !was_ending && !has_left {
             export.warn(&format!("the connection is closed: {error}"));
         }
     }
@@ -69,7 +75,21 @@ impl Peer {
 struct Orders {
     is_paused: bool,
     is_removed: bool,
+    /// The removal does not wait for a thaw.
+    is_forced: bool,
+    /// The client's state has changed.
     must_check: bool,
+}
+
+/// What the state of the image lets the thread do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Access {
+    /// The guest's requests can run or fail.
+    takes_requests: bool,
+    /// The guest's writes can run or fail.
+    takes_writes: bool,
+    /// The peer can be answered.
+    answers_peer: bool,
 }
 
 /// The state of the thread.
@@ -98,17 +118,18 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn new(requests: Arc<Requests>, export: Arc<Export>) -> io::Result<Worker> {
-        let (epoll, token) = (Arc::new(epoll::create(CreateFlags::CLOEXEC)?), EventData::new_u64);
+        let epoll = Arc::new(epoll::create(CreateFlags::CLOEXEC)?);
+        let token = EventData::new_u64;
         export.spec.listener.set_nonblocking(true)?;
         epoll::add(&epoll, &export.spec.listener, token(LISTENER), EDGE)?;
         epoll::add(&epoll, &export.inbox.waker, token(0), EDGE)?;
+
         let image = Image::new(requests, export)?;
         let in_flight = InFlight::new(&image);
         if let Some(ring) = in_flight.readiness() {
             epoll::add(&epoll, ring, token(0), EventFlags::IN)?;
         }
-        let (peer, has_caller, drains_since, due_at, saved_claim) = Default::default();
-        let is_unsaved = true;
+
         Ok(Worker {
             last_guest: LastGuest::of(image.export.spec.id()),
             is_resolving: false,
@@ -116,13 +137,13 @@ impl Worker {
             image,
             in_flight,
             epoll,
-            peer,
+            peer: None,
             added_at: None,
-            has_caller,
-            drains_since,
-            due_at,
-            saved_claim,
-            is_unsaved,
+            has_caller: false,
+            drains_since: None,
+            due_at: None,
+            saved_claim: None,
+            is_unsaved: true,
         })
     }
 
@@ -131,6 +152,7 @@ impl Worker {
         if self.begin(origin) {
             while self.turn() {}
         }
+
         if self.has_peer_left {
             self.with_last_guest(LastGuest::delete);
         }
@@ -140,54 +162,51 @@ impl Worker {
 
     /// Does what is due, and waits for more. Returns false if the export is removed.
     fn turn(&mut self) -> bool {
-        let (requests, now) = (Arc::clone(&self.image.requests), BootClock.now());
-        let mut control = locked(&self.image.export.control);
-        let (is_paused, is_removed) = (control.is_paused, control.is_removed);
-        let orders = Orders { is_paused, is_removed, must_check: control.must_check };
-        let (is_forced, has_new_path) =
-            (control.is_forced, std::mem::take(&mut control.has_new_path));
-        drop(control);
-        if has_new_path {
-            self.image.lookups.restart();
-            self.image.describe_again();
-        }
-        let (must_drain, access) = (self.must_drain(orders), self.access());
+        let requests = Arc::clone(&self.image.requests);
+        let now = BootClock.now();
+        let orders = self.take_orders();
+        let Orders { is_paused, is_removed, is_forced, .. } = orders;
+
+        // The guest's requests.
+        let must_drain = self.must_drain(orders);
+        let access = self.access();
         requests.batch(|| self.serve(now, must_drain));
         self.drains_since = must_drain.then(|| self.drains_since.unwrap_or(now));
         let waited = self.drains_since.map_or(Duration::ZERO, |since| now.since(since));
         if must_drain {
             self.drain(now, waited, orders);
         }
+
+        // The socket and the path.
         if !is_paused && !is_removed {
-            self.accept(now);
-            self.image.look_up(now);
-            self.handle_messages(now);
-            if self.image.measure(now)
-                && let Some(peer) = &self.peer
-            {
-                peer.connection.announce_size(self.image.disk().size);
-            }
+            self.serve_socket(now);
         } else if let Some(lookup) = self.image.lookups.calling() {
             requests.cancel(lookup);
         }
-        let stops_calls = match is_removed {
-            true => is_forced && waited >= REMOVE_AFTER,
-            false => is_paused && waited >= WITHDRAW_AFTER,
+
+        // The ownership. A pause and a forced removal wait for its calls only for a while.
+        let stops_calls = if is_removed {
+            is_forced && waited >= REMOVE_AFTER
+        } else {
+            is_paused && waited >= WITHDRAW_AFTER
         };
         self.call(now, stops_calls);
         self.publish(now);
-        if self.in_flight.is_empty() && !self.image.is_calling() {
-            if is_removed && (stops_calls || !self.image.owner().is_some_and(Ownership::is_leaving))
-            {
+
+        let is_idle = self.in_flight.is_empty() && !self.image.is_calling();
+        if is_idle && is_removed {
+            if stops_calls || !self.image.owner().is_some_and(Ownership::is_leaving) {
                 return false;
-            } else if is_paused && !is_removed {
-                self.rest();
-                return true;
             }
+        } else if is_idle && is_paused {
+            self.rest();
+            return true;
         }
+
         if is_paused || is_removed {
             self.due_by(Some(now.plus(RETRY)));
-        } else if (must_drain, access) != (self.must_drain(orders), self.access()) {
+        } else if must_drain != self.must_drain(orders) || access != self.access() {
+            // The requests were served under conditions that this turn has changed since.
             self.due_by(Some(now));
         } else {
             self.due_by(self.image.poll_timeout(now));
@@ -196,52 +215,107 @@ impl Worker {
         true
     }
 
+    /// Reads what other threads want. A change of the path takes effect at once.
+    fn take_orders(&mut self) -> Orders {
+        let mut control = locked(&self.image.export.control);
+        let orders = Orders {
+            is_paused: control.is_paused,
+            is_removed: control.is_removed,
+            is_forced: control.is_forced,
+            must_check: control.must_check,
+        };
+        let has_new_path = std::mem::take(&mut control.has_new_path);
+        drop(control);
+
+        if has_new_path {
+            self.image.lookups.restart();
+            self.image.describe_again();
+        }
+        orders
+    }
+
+    /// Accepts a connection, follows the path, answers the peer, and tells it of a new size.
+    fn serve_socket(&mut self, now: Instant) {
+        self.accept(now);
+        self.image.look_up(now);
+        self.handle_messages(now);
+        if self.image.measure(now)
+            && let Some(peer) = &self.peer
+        {
+            peer.connection.announce_size(self.image.disk().size);
+        }
+    }
+
+    /// Makes the next turn begin by this time.
     fn due_by(&mut self, at: Option<Instant>) {
         self.due_at = self.due_at.into_iter().chain(at).min();
     }
 
-    fn must_drain(&self, Orders { is_paused, is_removed, must_check }: Orders) -> bool {
+    fn must_drain(&self, Orders { is_paused, is_removed, must_check, .. }: Orders) -> bool {
         let waits = |peer: &Peer| peer.is_ending || peer.connection.needs_drain();
         is_paused || is_removed || must_check || self.peer.as_ref().is_some_and(waits)
     }
 
-    /// Whether the guest's requests can run or fail, whether its writes can, and whether its peer
-    /// can be answered.
-    fn access(&self) -> [bool; 3] {
-        let (refuses, owner) = (self.image.refuses(), self.image.owner());
-        let can = |may: fn(&Ownership) -> bool| refuses || owner.is_some_and(may);
-        [can(Ownership::may_read), can(Ownership::may_write), self.image.is_ready()]
+    fn access(&self) -> Access {
+        let refuses = self.image.refuses();
+        let owner = self.image.owner();
+        Access {
+            takes_requests: refuses || owner.is_some_and(Ownership::may_read),
+            takes_writes: refuses || owner.is_some_and(Ownership::may_write),
+            answers_peer: self.image.is_ready(),
+        }
     }
 
     /// Takes new requests, advances all, and returns those that have ended to the guest.
     fn serve(&mut self, now: Instant, must_drain: bool) {
-        let (mut takes, mut result) = (!must_drain && self.access()[0], Ok(()));
+        let may_begin = !must_drain && self.access().takes_requests;
         let Worker { image, in_flight, peer, .. } = self;
-        let retries = takes;
-        if retries {
+        if may_begin {
             in_flight.retry(image, now);
         }
+
+        // Take a batch, unless the queues run empty or are malformed.
+        let mut takes = may_begin;
+        let mut result = Ok(());
         for _ in 0..BATCH {
-            let Some(peer) = peer.as_mut().filter(|_| takes && in_flight.has_room(image)) else {
+            let Some(peer) = peer else { break };
+            if !takes || !in_flight.has_room(image) {
                 break;
-            };
+            }
             match peer.connection.take(image.disk(), &mut image.ledger) {
                 Ok(Some(taken)) => in_flight.begin(image, taken),
-                end => (takes, result) = (false, end.map(drop)),
+                Ok(None) => takes = false,
+                Err(error) => {
+                    takes = false;
+                    result = Err(error);
+                }
             }
         }
+
+        // The ledger records that a write could be lost before the guest sees it acknowledged.
         let is_submitted = in_flight.advance(image, now);
         image.ledger.set_unsynced(image.unsynced.is_at_risk());
+
         let Some(peer) = peer else { return };
-        result = result.and(peer.connection.complete(in_flight.ended.drain(..), &mut image.ledger));
+        let completed = peer.connection.complete(in_flight.ended.drain(..), &mut image.ledger);
+        result = result.and(completed);
         if has_faulted() {
             result = Err(io::Error::other("guest memory has shrunk, or has run out of huge pages"));
         }
-        result.unwrap_or_else(|error| peer.end(&image.export, &error));
+        if let Err(error) = result {
+            peer.end(&image.export, &error);
+        }
+
         let has_more = takes && in_flight.has_room(image);
-        let retry_at = in_flight.retry_at().filter(|_| retries);
-        self.due_by(if has_more { Some(now) } else { retry_at });
-        self.due_by((!is_submitted).then(|| now.plus(RETRY)));
+        let retry_at = in_flight.retry_at();
+        if has_more {
+            self.due_by(Some(now));
+        } else if may_begin {
+            self.due_by(retry_at);
+        }
+        if !is_submitted {
+            self.due_by(Some(now.plus(RETRY)));
+        }
     }
 
     /// Ends or withdraws the requests in flight, and then does what has waited for that.
@@ -252,34 +326,44 @@ impl Worker {
             }
             return self.due_by(Some(now.plus(RETRY)));
         }
+
         if !self.in_flight.is_empty() {
-            self.note_change();
-            let peer = self.peer.as_mut().expect("requests have a connection");
-            let result = self
-                .in_flight
-                .take_waiting()
-                .iter()
-                .rev()
-                .try_for_each(|it| peer.connection.put_back(it));
-            result.unwrap_or_else(|error| peer.end(&self.image.export, &error));
-            self.image.ledger.clear();
+            self.put_back_waiting();
         }
+
         if orders.must_check {
             locked(&self.image.export.control).must_check = false;
             self.save();
             self.check();
             self.due_by(Some(now));
         }
+
         if orders.is_removed || self.peer.as_ref().is_some_and(|peer| peer.is_ending) {
             self.disconnect();
         }
     }
 
+    /// Returns the requests without an operation to their queues, the newest first.
+    fn put_back_waiting(&mut self) {
+        self.note_change();
+        let peer = self.peer.as_mut().expect("requests have a connection");
+        for taken in self.in_flight.take_waiting().iter().rev() {
+            if let Err(error) = peer.connection.put_back(taken) {
+                peer.end(&self.image.export, &error);
+                break;
+            }
+        }
+        self.image.ledger.clear();
+    }
+
     /// Saves the state if it has changed, and starts the ownership's next call.
     fn call(&mut self, now: Instant, stops_calls: bool) {
-        let call = (!stops_calls).then(|| self.image.poll_call(now)).flatten();
+        let call = if stops_calls { None } else { self.image.poll_call(now) };
         self.save();
-        call.into_iter().for_each(|call| self.image.begin(call));
+
+        if let Some(call) = call {
+            self.image.begin(call);
+        }
         if stops_calls {
             self.image.cancel_calls();
         }
@@ -287,7 +371,8 @@ impl Worker {
 
     /// Tells other threads what the export is doing.
     fn publish(&self, now: Instant) {
-        let (owner, peer) = (self.image.owner(), self.peer.as_ref().map(|it| &it.connection));
+        let owner = self.image.owner();
+        let peer = self.peer.as_ref().map(|peer| &peer.connection);
         let refusal = owner.and_then(|owner| owner.claim().refusal());
         let state = match (owner, peer, refusal) {
             (None, ..) | (_, Some(_), Some(Refusal::LostWrites)) => State::Lost,
@@ -297,6 +382,8 @@ impl Worker {
             _ if self.in_flight.lacks_space() => State::NoSpace,
             _ => State::Running,
         };
+
+        // A problem of the image replaces the state, unless that says more about the guest.
         let (worse, problem) = self.image.problem(now, peer.is_some()).unzip();
         let state = match (state, worse) {
             (State::Blocked, Some(State::Stuck)) => State::Stuck,
@@ -304,16 +391,22 @@ impl Worker {
             (_, Some(worse)) => worse,
         };
         let keeps_blocks = self.image.keeps_blocks();
+
         let mut control = locked(&self.image.export.control);
-        (control.state, control.keeps_blocks) = (state, keeps_blocks);
-        let news = (control.problem != problem).then(|| problem.clone()).flatten();
+        let new_problem = if control.problem == problem { None } else { problem.clone() };
+        let new_refusal = if control.refusal == refusal { None } else { refusal };
+        control.state = state;
+        control.keeps_blocks = keeps_blocks;
         control.problem = problem;
         control.is_unsynced = self.image.unsynced.is_at_risk();
         control.opened = self.image.handle().map(|handle| (handle, self.image.disk().size));
-        let is_new = std::mem::replace(&mut control.refusal, refusal) != refusal;
+        control.refusal = refusal;
         drop(control);
-        news.inspect(|problem| self.image.export.warn(problem));
-        if let Some(refusal) = refusal.filter(|_| is_new) {
+
+        if let Some(problem) = new_problem {
+            self.image.export.warn(&problem);
+        }
+        if let Some(refusal) = new_refusal {
             self.image.export.warn(&format!("all requests of this guest fail: {refusal}"));
         }
     }
@@ -334,16 +427,19 @@ impl Worker {
         }
     }
 
+    /// Waits for an event, or until the next turn is due.
     fn sleep(&mut self, now: Instant) {
-        let may_sleep = self.image.export.inbox.may_sleep();
-        let left = |at: Instant| at.since(now).try_into().ok();
-        let timeout =
-            self.due_at.take().into_iter().chain((!may_sleep).then_some(now)).min().and_then(left);
+        if !self.image.export.inbox.may_sleep() {
+            self.due_by(Some(now));
+        }
+        let timeout = self.due_at.take().and_then(|at| at.since(now).try_into().ok());
+
         let mut events = [MaybeUninit::uninit(); 16];
         // It fails only if it is interrupted.
         let Ok((events, _)) = epoll::wait(&self.epoll, &mut events, timeout.as_ref()) else {
             return;
         };
+
         for event in events {
             match ({ event.data }.u64(), &mut self.peer) {
                 (LISTENER, _) => self.has_caller = true,
@@ -356,13 +452,17 @@ impl Worker {
         }
     }
 
+    /// Makes a new or a continued connection the peer.
     fn connect(&mut self, saved: SavedConnection) -> io::Result<()> {
         self.note_change();
         let copy = saved.socket().try_clone()?;
         let connection = Connection::restore(saved, &self.image.ledger, Arc::clone(&self.epoll))?;
         self.image.ledger.clear();
-        let (token, flags) = (EventData::new_u64(PEER), EDGE | EventFlags::RDHUP);
+
+        let token = EventData::new_u64(PEER);
+        let flags = EDGE | EventFlags::RDHUP;
         epoll::add(&self.epoll, connection.socket(), token, flags)?;
+
         locked(&self.image.export.control).peer = Some(copy);
         self.peer = Some(Peer { connection, is_readable: true, is_ending: false });
         Ok(())
@@ -375,7 +475,10 @@ impl Worker {
                 Ok(true) => self.due_by(Some(now)),
                 Ok(false) => return,
                 Err(error) => {
-                    return self.peer.iter_mut().for_each(|it| it.end(&self.image.export, &error));
+                    if let Some(peer) = &mut self.peer {
+                        peer.end(&self.image.export, &error);
+                    }
+                    return;
                 }
             }
         }
@@ -389,8 +492,11 @@ impl Worker {
         if !self.image.is_ready() || (connection.needs_drain() && !self.in_flight.is_empty()) {
             return Ok(false);
         }
+
         if connection.is_running() && !connection.keeps_running() {
             self.image.with_owner(|owner| owner.handle_stop(connection.mappings.is_logging));
+
+            // A migration, which has a log, waits for the sync however long that takes.
             let is_overdue = self.drains_since.is_some_and(|since| now.since(since) >= SYNC_WAIT);
             let waits = connection.mappings.is_logging || !is_overdue;
             if waits && !self.image.owner().is_none_or(Ownership::may_stop) {
@@ -398,6 +504,7 @@ impl Worker {
                 return Ok(false);
             }
         }
+
         self.note_change();
         let Peer { connection, is_readable, .. } = self.peer.as_mut().expect("it was there");
         if !connection.has_message() {
@@ -405,6 +512,7 @@ impl Worker {
             *is_readable = connection.has_message();
             return Ok(true);
         }
+
         connection.handle_message(self.image.disk())?;
         if connection.is_usable() {
             self.image.with_owner(|owner| owner.handle_start(connection.has_history()));
@@ -412,18 +520,20 @@ impl Worker {
         Ok(true)
     }
 
+    /// Ends the connection, if there is one.
     fn disconnect(&mut self) {
-        if let Some(peer) = self.peer.take() {
-            self.note_change();
-            self.has_peer_left = !is_open(peer.connection.socket());
-            // The saved state has a copy of the socket. These fail only if the peer has left.
-            let _ = epoll::delete(&self.epoll, peer.connection.socket());
-            let _ = peer.connection.socket().shutdown(Shutdown::Both);
-            locked(&self.image.export.control).peer = None;
-            self.image.ledger.clear();
-            if self.image.with_owner(Ownership::handle_disconnect).is_none() {
-                self.image.unlock_path();
-            }
+        let Some(peer) = self.peer.take() else { return };
+        self.note_change();
+        self.has_peer_left = !is_open(peer.connection.socket());
+
+        // The saved state has a copy of the socket. These fail only if the peer has left.
+        let _ = epoll::delete(&self.epoll, peer.connection.socket());
+        let _ = peer.connection.socket().shutdown(Shutdown::Both);
+        locked(&self.image.export.control).peer = None;
+
+        self.image.ledger.clear();
+        if self.image.with_owner(Ownership::handle_disconnect).is_none() {
+            self.image.unlock_path();
         }
     }
 
@@ -433,7 +543,10 @@ impl Worker {
         if self.peer.is_none() && self.image.owner().is_none() {
             self.image.unlock_path();
         }
-        if let Some(Err(error)) = self.peer.as_ref().map(|it| it.connection.mappings.unlock()) {
+
+        if let Some(peer) = &self.peer
+            && let Err(error) = peer.connection.mappings.unlock()
+        {
             self.image.export.warn(&format!("guest memory stays locked: {error}"));
         }
     }

@@ -1,5 +1,10 @@
 //! The data cache: device blocks that were read, read ahead or written.
 //!
+//! A read that bypasses the page cache, or a write of part of a block, would otherwise go to the
+//! device each time. So the mount keeps blocks by their device address. A *slot* is the locked
+//! memory of one block, and a *fetch* is a run of blocks that is being read ahead. See
+//! `docs/internals/mount/data-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A block is cached regardless of which file owns it. It serves a read only if its
@@ -67,6 +72,11 @@ impl Fetch {
     pub(in crate::mount) fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
         self.slots.iter_mut().map(|(_, bytes)| &mut **bytes)
     }
+
+    /// The number of the block after its last.
+    fn end(&self) -> u64 {
+        self.first.0 + self.slots.len() as u64
+    }
 }
 
 impl Contents {
@@ -74,10 +84,13 @@ impl Contents {
         match self.slots.find(blkno, since) {
             Some(at) if self.slots.all[at].is_used => Presence::Used,
             Some(_) => Presence::Unused,
-            None if self.extension.as_mut().is_some_and(|it| it.area.contains(blkno, since)) => {
-                Presence::Used
+            None => {
+                let is_reclaimable = self
+                    .extension
+                    .as_mut()
+                    .is_some_and(|extension| extension.area.contains(blkno, since));
+                if is_reclaimable { Presence::Used } else { Presence::Missing }
             }
-            None => Presence::Missing,
         }
     }
 
@@ -101,10 +114,11 @@ impl Contents {
             self.note_read(at, since);
             return true;
         }
-        self.extension.as_mut().is_some_and(|it| it.area.copy(blkno, since, block))
+
+        self.extension.as_mut().is_some_and(|extension| extension.area.copy(blkno, since, block))
     }
 
-    /// The same for the page cache.
+    /// Copies a block for the page cache, if it is in memory. That is no use of the block.
     fn hand_over(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
         if let Some(at) = self.slots.find(blkno, since)
             && let Some(bytes) = &self.slots.all[at].bytes
@@ -113,6 +127,7 @@ impl Contents {
             self.slots.spend(at);
             return true;
         }
+
         self.extension.as_mut().is_some_and(|extension| extension.area.peek(blkno, since, block))
     }
 
@@ -149,22 +164,29 @@ impl Contents {
     fn begin_fetches(&mut self, extents: &[Extent], epochs: Epochs, area: Area) -> Vec<Fetch> {
         let mut fetches = Vec::<Fetch>::new();
         for extent in extents {
-            let all = extent.start().0..extent.end().0;
+            // Cached blocks at either end are left out. Those in between are read again.
+            let blknos = extent.start().0..extent.end().0;
             let mut missing =
-                all.filter(|blkno| self.presence(*blkno, epochs.since) == Presence::Missing);
+                blknos.filter(|blkno| self.presence(*blkno, epochs.since) == Presence::Missing);
             let Some(first) = missing.next() else { continue };
-            for blkno in first..=missing.next_back().unwrap_or(first) {
+            let last = missing.next_back().unwrap_or(first);
+
+            for blkno in first..=last {
+                // Only the main area passes blocks on to the extension.
                 let is_repeated =
                     area == Area::Streaming && self.is_worth_keeping(blkno, epochs.since);
                 let area = if is_repeated { Area::Main } else { area };
                 let Some(at) = self.place_ahead(blkno, area) else { return fetches };
+
+                // The fetch has the slot's memory until its read ends.
                 let slot = &mut self.slots.all[at];
                 let Some(bytes) = slot.bytes.take() else { continue };
                 slot.renew(epochs, area);
                 slot.is_used &= area.is_paged();
-                match fetches.last_mut().filter(|it| it.first.0 + it.slots.len() as u64 == blkno) {
-                    Some(last) => last.slots.push((at, bytes)),
-                    None => fetches.push(Fetch { first: BlockNo(blkno), slots: vec![(at, bytes)] }),
+
+                match fetches.last_mut() {
+                    Some(fetch) if fetch.end() == blkno => fetch.slots.push((at, bytes)),
+                    _ => fetches.push(Fetch { first: BlockNo(blkno), slots: vec![(at, bytes)] }),
                 }
             }
         }
@@ -176,10 +198,12 @@ impl Contents {
 #[derive(Debug)]
 pub(in crate::mount) struct DataCache {
     contents: Arc<Mutex<Contents>>,
+    /// Signalled when fetches have ended.
     arrived: Condvar,
     main_blocks: usize,
 }
 
+/// The numbers of the blocks that hold this many bytes from `first` on.
 fn blocks(first: BlockNo, bytes: usize) -> Range<u64> {
     first.0..first.0 + bytes.div_ceil(BLOCK_BYTES) as u64
 }
@@ -206,7 +230,7 @@ impl DataCache {
         self.contents().extension.is_some()
     }
 
-    /// Gives that memory back.
+    /// Gives back the free memory that [`extend`](Self::extend) has let it use.
     pub(in crate::mount) fn shrink(&self) {
         Extension::stop(&self.contents);
     }
@@ -215,7 +239,7 @@ impl DataCache {
     pub(in crate::mount) fn counters(&self) -> String {
         let Contents { slots, extension } = &mut *self.contents();
         let locked = slots.all.len() * BLOCK_BYTES;
-        let reclaimable = extension.as_mut().map_or(0, |it| it.area.resident_bytes());
+        let reclaimable = extension.as_mut().map_or(0, |extension| extension.area.resident_bytes());
         format!("cache_bytes.locked {locked}\ncache_bytes.reclaimable {reclaimable}\n")
     }
 
@@ -238,8 +262,11 @@ impl DataCache {
         if fetches.is_empty() {
             return;
         }
+
+        // The cache is not locked during the read.
         let results = read(&mut fetches);
         assert_eq!(results.len(), fetches.len(), "each fetch has a result");
+
         let mut contents = self.contents();
         let slots = &mut contents.slots;
         for (fetch, is_read) in fetches.into_iter().zip(results) {
@@ -247,9 +274,13 @@ impl DataCache {
             for (at, bytes) in fetch.slots {
                 mutant!(ReadaheadOutlivesWrite => slots.all[at].epoch = Some(epochs.now));
                 slots.all[at].bytes = Some(bytes);
-                slots.all[at].epoch.take_if(|_| !is_read);
+                // The epoch is not set again: a write may have invalidated the block meanwhile.
+                if !is_read {
+                    slots.all[at].epoch = None;
+                }
             }
         }
+
         drop(contents);
         self.arrived.notify_all();
     }
@@ -265,7 +296,8 @@ impl DataCache {
         self.copy_to(Destination::Caller, first, buf, since, waits)
     }
 
-    /// The same for any destination.
+    /// Copies whole blocks for this destination, up to the first that is missing. Returns the
+    /// number of bytes. Unless it `waits`, a block that is being read ahead counts as missing.
     pub(in crate::mount) fn copy_to(
         &self,
         destination: Destination,
@@ -279,13 +311,15 @@ impl DataCache {
             Destination::PageCache => Contents::hand_over,
         };
 
-        let (mut contents, mut done) = (self.contents(), 0);
+        let mut contents = self.contents();
+        let mut done = 0;
         for (blkno, block) in (first.0..).zip(buf.as_chunks_mut().0) {
             if done > 0 && blkno.is_multiple_of(CHUNK_BLOCKS) {
                 // A large copy lets other threads in.
                 drop(contents);
                 contents = self.contents();
             }
+
             while !copy(&mut contents, blkno, since, block) {
                 if !waits || contents.slots.find(blkno, since).is_none() {
                     return done;
@@ -304,7 +338,8 @@ impl DataCache {
         bytes: usize,
         since: Epoch,
     ) -> Presence {
-        let (mut contents, mut least) = (self.contents(), Presence::Used);
+        let mut contents = self.contents();
+        let mut least = Presence::Used;
         for blkno in blocks(first, bytes) {
             least = least.min(contents.presence(blkno, since));
             if least == Presence::Missing {
@@ -351,8 +386,12 @@ impl DataCache {
     pub(in crate::mount) fn invalidate(&self, first: BlockNo, bytes: usize) {
         let Contents { slots, extension } = &mut *self.contents();
         for blkno in blocks(first, bytes) {
-            slots.position(blkno).into_iter().for_each(|at| slots.all[at].epoch = None);
-            extension.iter_mut().for_each(|it| it.invalidate(blkno));
+            if let Some(at) = slots.position(blkno) {
+                slots.all[at].epoch = None;
+            }
+            if let Some(extension) = extension {
+                extension.invalidate(blkno);
+            }
         }
     }
 }

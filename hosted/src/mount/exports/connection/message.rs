@@ -38,6 +38,7 @@ pub(super) fn malformed() -> io::Error {
 }
 
 impl Message {
+    /// The header, or zeros until all of it has arrived.
     fn header(&self) -> [u32; 3] {
         FromBytes::read_from_prefix(&self.bytes).map_or([0; 3], |(header, _)| header)
     }
@@ -53,6 +54,7 @@ impl Message {
     /// Reads until it is whole, or the socket is empty.
     pub(super) fn receive(&mut self, socket: impl AsFd) -> io::Result<()> {
         while !self.is_whole() {
+            // Only this message is read, so that the descriptors that arrive are its own.
             let mut bytes = [0; BODY_BYTES_MAX];
             let room = bytes.get_mut(..self.bytes_missing()).ok_or_else(malformed)?;
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -63,6 +65,7 @@ impl Message {
                 Ok(got) if got.bytes == 0 => return Err(ErrorKind::ConnectionReset.into()),
                 got => got?,
             };
+
             self.bytes.extend_from_slice(&room[..got.bytes]);
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(files) = message {
@@ -80,7 +83,10 @@ impl Message {
     pub(super) fn request(&self) -> io::Result<FrontendReq> {
         let [code, flags, _] = self.header();
         let is_valid = self.is_whole() && flags & !Flag::NEED_REPLY.bits() == VERSION;
-        FrontendReq::try_from(code).ok().filter(|_| is_valid).ok_or_else(malformed)
+        if !is_valid {
+            return Err(malformed());
+        }
+        FrontendReq::try_from(code).map_err(|_| malformed())
     }
 
     /// The field of the body at this offset.
@@ -95,7 +101,10 @@ impl Message {
 
     /// Takes the next descriptor.
     pub(super) fn file(&mut self) -> io::Result<Fd> {
-        (!self.files.is_empty()).then(|| self.files.remove(0)).ok_or_else(malformed)
+        if self.files.is_empty() {
+            return Err(malformed());
+        }
+        Ok(self.files.remove(0))
     }
 
     /// Whether the peer wants an acknowledgement, if the request has no reply of its own.
@@ -110,9 +119,12 @@ impl Message {
 
 /// Sends a message whole, or fails.
 pub(super) fn send_message(to: impl AsFd, code: u32, flags: u32, body: &[u8]) -> io::Result<()> {
-    let bytes = [[code, VERSION | flags, body.len() as u32].as_bytes(), body].concat();
-    match send(to, &bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)? == bytes.len() {
-        true => Ok(()),
-        false => Err(ErrorKind::WriteZero.into()),
+    let header = [code, VERSION | flags, body.len() as u32];
+    let bytes = [header.as_bytes(), body].concat();
+
+    let sent = send(to, &bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?;
+    if sent != bytes.len() {
+        return Err(ErrorKind::WriteZero.into());
     }
+    Ok(())
 }

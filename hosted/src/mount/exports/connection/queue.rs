@@ -1,5 +1,8 @@
 //! One queue of a guest.
 //!
+//! The peer describes a queue in several messages, which a [`QueueSetup`] collects. That is what is
+//! saved. A [`StartedQueue`] is built from it, and has the positions in the rings.
+//!
 //! # Invariants
 //!
 //! * It is started from when it has its addresses and its kick descriptor until the peer asks for
@@ -37,10 +40,13 @@ pub(super) struct QueueSetup {
 
 impl QueueSetup {
     pub(super) fn interrupt(&self) {
-        // A full counter means that an interrupt is pending.
-        let _ = self.call.as_ref().map(|call| rustix::io::write(&call.0, &1u64.to_ne_bytes()));
+        if let Some(call) = &self.call {
+            // A full counter means that an interrupt is pending.
+            let _ = rustix::io::write(&call.0, &1u64.to_ne_bytes());
+        }
     }
 
+    /// Logs the whole used ring as written: three 16-bit fields, and 8 bytes for each entry.
     pub(super) fn log_used_ring(&self, mappings: &Mappings) {
         mappings.mark_written(GuestAddress(self.used_log), 6 + 8 * usize::from(self.size));
     }
@@ -76,7 +82,9 @@ impl StartedQueue {
         mappings: &Mappings,
         epoll: &Arc<OwnedFd>,
     ) -> io::Result<Option<StartedQueue>> {
-        let (Some(rings), Some(kick)) = (setup.rings, &setup.kick) else { return Ok(None) };
+        let Some(rings) = setup.rings else { return Ok(None) };
+        let Some(kick) = &setup.kick else { return Ok(None) };
+
         let [table, used, available] = rings.map(GuestAddress);
         let build = || -> Result<Queue, virtio_queue::Error> {
             let mut queue = Queue::new(DESCRIPTORS_MAX)?;
@@ -84,6 +92,7 @@ impl StartedQueue {
             queue.try_set_desc_table_address(table)?;
             queue.try_set_used_ring_address(used)?;
             queue.try_set_avail_ring_address(available)?;
+
             // The peer may be about to map the ring again.
             let used = queue.used_idx(&**mappings.guest(), Ordering::Acquire);
             queue.set_next_used(used.map_or(setup.base, |used| used.0));
@@ -91,7 +100,9 @@ impl StartedQueue {
             queue.set_ready(true);
             Ok(queue)
         };
-        let (queue, kick) = (build().map_err(Error::other)?, kick.0.try_clone()?);
+        let queue = build().map_err(Error::other)?;
+
+        let kick = kick.0.try_clone()?;
         // Each write is an edge, so the counter is never read.
         epoll::add(epoll, &kick, EventData::new_u64(0), EventFlags::IN | EventFlags::ET)?;
         let epoll = Arc::clone(epoll);
@@ -105,8 +116,10 @@ impl StartedQueue {
     /// consumed, and the driver cannot reuse it while the request is outstanding.
     pub(super) fn put_back(&mut self, head: u16, mappings: &Mappings) -> io::Result<()> {
         let position = self.queue.next_avail().wrapping_sub(1);
+        // The ring has its flags and its index, and then the entries, 16 bits each.
         let offset = 4 + 2 * u64::from(position % self.queue.size());
         let entry = GuestAddress(self.queue.avail_ring().saturating_add(offset));
+
         mappings.guest().store(head.to_le(), entry, Ordering::Release).map_err(Error::other)?;
         mappings.mark_written(entry, 2);
         self.queue.set_next_avail(position);

@@ -47,6 +47,7 @@ struct Group<Q = Vec<QueueSetup>> {
 impl Queues {
     /// A queue's setup, which is added if it is new.
     pub(super) fn change(&mut self, index: usize) -> &mut QueueSetup {
+        // The queues that are added before this one change their groups too.
         let first = index.min(self.all.len()) / GROUP;
         self.stored.retain(|group| !(first..=index / GROUP).contains(group));
         self.all.resize_with(self.all.len().max(index + 1), QueueSetup::default);
@@ -56,9 +57,11 @@ impl Queues {
     /// Prepares to be serialized.
     pub(super) fn store(&mut self, layout: Layout) -> io::Result<()> {
         if layout == Layout::Whole || self.all.len() <= GROUP {
-            (self.groups, self.stored) = Default::default();
+            self.groups = Vec::new();
+            self.stored.clear();
             return Ok(());
         }
+
         for (group, queues) in self.all.chunks(GROUP).enumerate() {
             if group == self.groups.len() {
                 self.groups.push(Slot::new()?);
@@ -100,7 +103,8 @@ impl From<Saved> for Queues {
 impl Serialize for Queues {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Queues { all, groups, .. } = self;
-        if groups.is_empty() { Saved::Whole(all) } else { Saved::Grouped { groups } }.serialize(to)
+        let saved = if groups.is_empty() { Saved::Whole(all) } else { Saved::Grouped { groups } };
+        saved.serialize(to)
     }
 }
 

@@ -1,6 +1,9 @@
 //! The opening and closing of an export's file: at its start and end, after an eviction, and when
 //! another file is at its path.
 //!
+//! Unlike all other calls of an export, these wait for their answers. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * No request of a guest is in flight meanwhile.
@@ -23,14 +26,17 @@ use std::hash::{BuildHasher, RandomState};
 impl Image {
     /// Waits for a result. Other results are dropped.
     fn call(&mut self, caller: Caller, op: Op) -> Result<Reply, OpError> {
-        (self.measuring, self.calling) = (None, None);
+        self.measuring = None;
+        self.calling = None;
         self.lookups.forget_call();
+
         let is_opening = matches!(op, Op::Getattr { .. } | Op::Open { .. });
         let id = self.submit_as(caller, op, &[]);
         let gives_up = || is_opening && locked(&self.export.control).is_removed;
         await_result(&self.requests, (&self.export.inbox, id), gives_up).0
     }
 
+    /// What the ownership needs to know of the file that has this handle.
     fn describe(&self, handle: Handle) -> OpenImage {
         let Export { spec, is_serverless, .. } = &*self.export;
         let (has_clones, recovery) = self.requests.client().with(|node, _| {
@@ -62,7 +68,9 @@ impl Image {
         self.open = open.map(|(handle, claim)| {
             (handle, Ownership::new(self.describe(handle), claim, RandomState::new().hash_one(0)))
         });
-        (self.size, self.calling, self.evictions) = (size, None, self.count_evictions());
+        self.size = size;
+        self.calling = None;
+        self.evictions = self.count_evictions();
         locked(&self.export.control).opened = self.handle().map(|handle| (handle, size));
     }
 
@@ -79,7 +87,7 @@ impl Image {
         let opened = self.open_file(caller, self.ino);
         self.loss = opened.err().filter(|error| *error == OpError::Stale);
         let (handle, size) =
-            opened.map_err(|it| format!("the mount cannot open it: {}", errno(it)))?;
+            opened.map_err(|error| format!("the mount cannot open it: {}", errno(error)))?;
         self.inherit(Some((handle, claim)), size.max(self.size));
         Ok(())
     }
@@ -89,7 +97,8 @@ impl Image {
         let Reply::Attr(attr) = self.call(self.caller(), Op::Getattr { ino })? else {
             return Err(OpError::Io);
         };
-        // A handle for both could be mapped, for which the mount makes provisions.
+
+        // A handle for reads and writes could be mapped, for which the mount makes provisions.
         let access =
             if self.export.spec.is_read_only { OpenAccess::Read } else { OpenAccess::Write };
         // Only a guest's requests wait for offline data, since those can be withdrawn.
@@ -97,6 +106,7 @@ impl Image {
         let Reply::Opened(handle) = self.call(caller, Op::Open { ino, how })? else {
             return Err(OpError::Io);
         };
+
         self.flushes_failed = self.count_failed_flushes();
         self.times.note_answer();
         Ok((handle, attr.size))
@@ -115,13 +125,20 @@ impl Image {
         if ino == self.ino || is_busy || self.expects_guest() {
             return false;
         }
-        let opened = self.open_file(self.caller(), ino);
-        let Ok((handle, size)) = opened.map_err(|it| self.lookups.note_failure(it)) else {
-            return false;
+
+        // The export keeps its file unless the new one opens.
+        let (handle, size) = match self.open_file(self.caller(), ino) {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.lookups.note_failure(error);
+                return false;
+            }
         };
+
         self.release();
         self.unlock_path();
-        (self.ino, self.loss) = (ino, None);
+        self.ino = ino;
+        self.loss = None;
         self.inherit(Some((handle, Claim::default())), size);
         self.requests.disks().note_file(&self.export, ino);
         true
@@ -156,6 +173,7 @@ impl Image {
             writes && !owner.is_idle() && self.flushes_failed != self.count_failed_flushes();
         let is_unsynced = self.unsynced.is_at_risk() || may_have_lost_overwrites;
         let claim = owner.claim().clone().without_locks(self.ledger.mtime_max(), is_unsynced);
+
         if self.loss.is_some() {
             self.release();
         } else if self.is_handle_lost(*handle) {
@@ -176,22 +194,27 @@ impl Image {
 
     /// Makes the writes durable, and closes the file.
     pub(in super::super) fn close(&mut self) -> Result<(), String> {
-        let (ino, writes) = (self.ino, !self.export.spec.is_read_only);
-        let handle = self.handle().filter(|_| writes);
-        let synced = handle
-            .map(|handle| self.call(self.caller(), Op::Fsync { ino, handle, data_only: false }));
+        let mut has_sync_failed = false;
+        if !self.export.spec.is_read_only
+            && let Some(handle) = self.handle()
+        {
+            let sync = Op::Fsync { ino: self.ino, handle, data_only: false };
+            has_sync_failed = self.call(self.caller(), sync).is_err();
+        }
         if self.owner().is_some_and(Ownership::has_dirty_mark) {
             self.export.warn("its guest must boot again: the end of its writes is not recorded");
         }
-        let has_failed = self.with_owner(Ownership::take_sync_error) == Some(true);
+        let had_sync_error = self.with_owner(Ownership::take_sync_error) == Some(true);
+
         self.release();
         self.unlock_path();
-        match has_failed || synced.is_some_and(|synced| synced.is_err()) {
-            true => {
-                Err("it is removed, but writes that the guest has not flushed may be lost".into())
-            }
-            false => Ok(()),
+
+        if had_sync_error || has_sync_failed {
+            return Err(
+                "it is removed, but writes that the guest has not flushed may be lost".into()
+            );
         }
+        Ok(())
     }
 
     /// Ends the lock of the path, which a guest keeps even if its file is lost.
@@ -202,10 +225,12 @@ impl Image {
 
     /// Closes the file, which ends its locks.
     fn release(&mut self) {
-        let ino = self.ino;
         self.cancel_calls();
-        // This fails only in a client that has ended.
-        let _ = self.handle().map(|handle| self.call(self.caller(), Op::Release { ino, handle }));
+        if let Some(handle) = self.handle() {
+            // This fails only in a client that has ended.
+            let _ = self.call(self.caller(), Op::Release { ino: self.ino, handle });
+        }
+
         self.unsynced = Unsynced::default();
         self.inherit(None, self.size);
     }

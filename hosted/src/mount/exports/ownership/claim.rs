@@ -1,4 +1,9 @@
 //! A guest's claim on its image: the part of the ownership that outlasts a reload and a crash.
+//!
+//! Whether a guest may have the image depends on what it remembers of the contents. A *booting*
+//! guest remembers nothing. An *arriving* one has used the image through another connection, as
+//! after a migration. A former owner has used it through this one. See
+//! `docs/internals/mount/disks.md`.
 
 use super::mark::nanoseconds;
 use outrider_core::client::op::Attr;
@@ -119,9 +124,12 @@ impl Claim {
     #[must_use]
     pub fn without_locks(mut self, mtime_max: i64, was_unsynced: bool) -> Claim {
         mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
-        (self.is_handing_over, self.path_lock) = (false, None);
+        self.is_handing_over = false;
+        self.path_lock = None;
+
         if self.is_owner && was_unsynced {
-            (self.is_owner, self.refusal) = (false, Some(Refusal::LostWrites));
+            self.is_owner = false;
+            self.refusal = Some(Refusal::LostWrites);
         } else if self.is_owner {
             self.mtimes.get_or_insert(i64::MIN..=mtime_max);
         }
@@ -130,17 +138,15 @@ impl Claim {
 
     /// The claim once all is done for a guest that has left.
     pub(super) fn for_next_guest(&self) -> Claim {
-        let Claim { peer, guest, has_history, must_probe, may_have_had_other, .. } = *self;
-        let Claim { is_connected, has_sync_error, path_lock, .. } = *self;
         Claim {
-            peer,
-            guest,
-            has_history,
-            must_probe,
-            may_have_had_other,
-            has_sync_error,
-            is_connected,
-            path_lock,
+            peer: self.peer,
+            guest: self.guest,
+            has_history: self.has_history,
+            must_probe: self.must_probe,
+            may_have_had_other: self.may_have_had_other,
+            has_sync_error: self.has_sync_error,
+            is_connected: self.is_connected,
+            path_lock: self.path_lock,
             ..Claim::default()
         }
     }
@@ -158,6 +164,7 @@ impl Claim {
         let has_owned = self.has_owned() && !self.has_left;
         let may_have_history = self.guest == Guest::New || self.has_history;
         let is_foreign = self.may_have_had_other && may_have_history && !has_owned;
+
         // Version 0.4 does not record the connection.
         let is_there = self.is_connected || self.guest != Guest::New;
         is_there.then_some((self.peer, if is_foreign { Ino(0) } else { ino }))
@@ -165,11 +172,12 @@ impl Claim {
 
     /// Whether the image's times show a writer while the guest was without the locks.
     pub(super) fn has_foreign_times(&self, attr: &Attr) -> bool {
-        self.mtimes.as_ref().is_some_and(|known| {
-            // Without a lower bound, a copy that keeps its times shows only in the change time.
-            let ctime = (*known.start() == i64::MIN).then_some(attr.ctime);
-            !ctime.into_iter().chain([attr.mtime]).all(|time| known.contains(&nanoseconds(time)))
-        })
+        let Some(known) = &self.mtimes else { return false };
+        let is_foreign = |time| !known.contains(&nanoseconds(time));
+
+        // Without a lower bound, a copy that keeps its times shows only in the change time.
+        let has_lower_bound = *known.start() != i64::MIN;
+        is_foreign(attr.mtime) || (!has_lower_bound && is_foreign(attr.ctime))
     }
 
     /// Whether a guest from before a reload of version 0.3 has yet to get the image back.
@@ -192,7 +200,7 @@ impl Claim {
     /// Why the guest's requests fail, if they do.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
-        self.refusal.filter(|_| !self.has_left)
+        if self.has_left { None } else { self.refusal }
     }
 
     /// Whether the guest remembers nothing of the image's contents.

@@ -1,4 +1,7 @@
 //! The steps of an ownership's plans, and the call of the client for each.
+//!
+//! All kinds of export follow the same plans. A step that one kind has no use for, such as a sync
+//! of a read-only image, has no call there. `docs/internals/mount/disks.md` lists the locked bytes.
 
 use super::mark::Mark;
 use crate::mount::continuity::NO_FILE;
@@ -54,6 +57,7 @@ pub enum Call {
     Lock(LockCommand, FileLock),
 }
 
+/// What an ownership lets its guest do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Unlocked,
@@ -61,6 +65,7 @@ pub(super) enum Stage {
     Writing,
 }
 
+/// One step of a plan. The numbers of the steps about locks are bytes of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// A shared lock that only informs others. A conflict is no failure.
@@ -111,14 +116,19 @@ impl OpenImage {
     pub(super) fn call_for(&self, step: Step) -> Option<Call> {
         let OpenImage { ino, handle, is_writable, is_shared, .. } = *self;
         let lock = |command, kind, first, last| {
+            // A shared image is only announced.
+            if is_shared && first != IS_EXPORTED {
+                return None;
+            }
             let lock = self.lock((ino, handle), kind, Span { first, last })?;
-            (!is_shared || first == IS_EXPORTED).then_some(Call::Lock(command, lock))
+            Some(Call::Lock(command, lock))
         };
         let lock_path = |command, kind, id, first, last| {
             Some(Call::Lock(command, self.lock((Ino(id), NO_FILE), kind, Span { first, last })?))
         };
         let kind = if is_writable { Kind::Exclusive } else { Kind::Shared };
         let plain = |op| Call::Op(op, Vec::new());
+
         match step {
             Step::Announce(HANDS_OVER) | Step::Probe(_) if !is_writable => None,
             Step::Announce(byte) => lock(LockCommand::Try, Kind::Shared, byte, byte),
@@ -148,11 +158,15 @@ impl OpenImage {
         }
     }
 
+    /// A lock on the image, or with [`NO_FILE`] on a path. A serverless mount has no locks.
     fn lock(&self, (ino, handle): (Ino, Handle), kind: Kind, span: Span) -> Option<FileLock> {
+        if self.is_serverless {
+            return None;
+        }
+
         let id = if handle == NO_FILE { self.export_id } else { handle.0 };
-        let (file, owner) =
-            (File { ino, family: Family::Fcntl }, Owner { client: ClientId(0), id });
-        let lock = FileLock { file, owner, kind, span, pid: self.pid, handle: handle.0 };
-        (!self.is_serverless).then_some(lock)
+        let file = File { ino, family: Family::Fcntl };
+        let owner = Owner { client: ClientId(0), id };
+        Some(FileLock { file, owner, kind, span, pid: self.pid, handle: handle.0 })
     }
 }

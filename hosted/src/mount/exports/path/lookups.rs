@@ -26,14 +26,15 @@ impl Lookups {
         self.found
     }
 
-    /// The same, unless another is due or in progress.
+    /// The result of the last resolution, unless another is due or in progress.
     pub(in super::super) fn settled(&self) -> Option<Result<Ino, Unresolved>> {
         self.due_at.and(self.found)
     }
 
     /// Asks for a resolution that begins after this call.
     pub(in super::super) fn restart(&mut self) {
-        (self.walk, self.due_at) = (None, None);
+        self.walk = None;
+        self.due_at = None;
     }
 
     /// The file that was found cannot be opened.
@@ -64,7 +65,8 @@ impl Lookups {
     ) {
         if self.poll_timeout().is_some_and(|at| at <= now) {
             let (op, payload) = self.walk.get_or_insert_with(begin).call();
-            (self.calling, self.due_at) = (Some(submit(op, payload)), None);
+            self.calling = Some(submit(op, payload));
+            self.due_at = None;
         }
     }
 
@@ -77,8 +79,10 @@ impl Lookups {
     ) {
         self.calling = None;
         let Some(walk) = &mut self.walk else { return };
-        if let found @ Some(_) = walk.handle_answer(result, bytes).transpose() {
-            (self.walk, self.found, self.due_at) = (None, found, Some(now.plus(INTERVAL)));
+        if let Some(found) = walk.handle_answer(result, bytes).transpose() {
+            self.walk = None;
+            self.found = Some(found);
+            self.due_at = Some(now.plus(INTERVAL));
         }
     }
 }

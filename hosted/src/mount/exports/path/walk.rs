@@ -1,5 +1,8 @@
 //! The resolution of a path by the rules of [`outrider_api::resolve`], one operation at a time.
 //!
+//! An export's thread cannot wait for a lookup while it serves a guest. So a [`Walk`] does no I/O:
+//! it names the next operation, and is given the result. See `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * It leaves neither the mount nor a snapshot that it has entered.
@@ -60,6 +63,7 @@ pub(in super::super) struct Walk {
     next: Next,
 }
 
+/// What the next operation reads: attributes, a directory entry, or the target of a symlink.
 #[derive(Debug)]
 enum Next {
     Stat(Ino),
@@ -95,7 +99,8 @@ impl Walk {
         }
     }
 
-    /// Takes its result and its output. Returns the image, or `None` if another call is due.
+    /// Takes the result and the output of the last operation. Returns the image, or `None` if
+    /// another call is due.
     pub(super) fn handle_answer(
         &mut self,
         result: Result<Reply, OpError>,
@@ -114,6 +119,7 @@ impl Walk {
         Ok(None)
     }
 
+    /// Handles the attributes of the file that the walk has reached.
     fn on_found(&mut self, attr: Attr) -> Result<Option<Ino>, Unresolved> {
         let has_sectors = attr.size > 0 && attr.size.is_multiple_of(SECTOR);
         match attr.kind {
@@ -135,28 +141,37 @@ impl Walk {
         }
     }
 
+    /// Continues with the target of a symlink.
     fn follow(&mut self, mut target: &Path) -> Result<(), Unresolved> {
         self.symlinks += 1;
         if self.symlinks > SYMLINKS_MAX {
             return Err(Unresolved::Leaves);
         }
+
         if target.is_absolute() {
             target = target.strip_prefix(&self.mount_point).map_err(|_| Unresolved::Leaves)?;
-            (1..self.dirs.len()).try_for_each(|_| self.go_up())?;
+            // Each step back to the top is checked, since it may leave a snapshot.
+            for _ in 1..self.dirs.len() {
+                self.go_up()?;
+            }
         }
+
         self.names.extend(reversed(target));
         self.take_name()
     }
 
+    /// Makes the lookup of the next name the next operation.
     fn take_name(&mut self) -> Result<(), Unresolved> {
         while self.names.pop_if(|name| name == "..").is_some() {
             self.go_up()?;
         }
+
         let (dir, name) = self.dirs.last().zip(self.names.pop()).ok_or(Unresolved::NoImage)?;
         self.next = Next::Entry(dir.ino, name);
         Ok(())
     }
 
+    /// Returns to the parent directory, unless that leaves the mount or a snapshot.
     fn go_up(&mut self) -> Result<(), Unresolved> {
         let is_in_view = |dir: &Attr| InoKind::of(dir.ino) == InoKind::InView;
         match self.dirs.pop().zip(self.dirs.last()) {

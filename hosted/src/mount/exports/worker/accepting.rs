@@ -1,5 +1,9 @@
 //! New connections, and the file that each gets.
 //!
+//! An image can be replaced while no guest uses it, and the next guest must get the new file. So
+//! the export resolves its path for each *caller*: a connection that it has not accepted yet. See
+//! `docs/internals/mount/disks.md`.
+//!
 //! # Invariants
 //!
 //! * A connection waits in the listener until a resolution of the path that began after its arrival
@@ -19,11 +23,13 @@ impl Worker {
         if self.peer.is_none() && self.image.follow_path() {
             self.note_change();
         }
+
         // A peer that has left is dropped first.
         let has_left = |peer: &Peer| peer.is_ending || !is_open(peer.connection.socket());
         if !self.has_caller || self.peer.as_ref().is_some_and(has_left) {
             return;
         }
+
         let mut found = Ok(self.image.ino());
         if self.peer.is_none() && !self.image.expects_guest() {
             if !self.is_resolving {
@@ -32,11 +38,13 @@ impl Worker {
             match self.image.lookups.settled() {
                 None => return,
                 Some(Ok(ino)) if ino != self.image.ino() => {
+                    // The export has yet to change to that file.
                     return self.due_by(Some(now.plus(RETRY)));
                 }
                 Some(settled) => found = settled,
             }
         }
+
         self.is_resolving = false;
         match self.image.export.spec.listener.accept() {
             Ok((socket, _)) if self.peer.is_none() => {
@@ -52,6 +60,7 @@ impl Worker {
         self.due_by(Some(now));
     }
 
+    /// Starts to resolve the path, if a connection really waits in the listener.
     fn resolve_for_caller(&mut self) {
         let listener = PollFd::new(&self.image.export.spec.listener, PollFlags::IN);
         self.has_caller = poll(&mut [listener], Some(&Timespec::default())) != Ok(0);
@@ -61,10 +70,15 @@ impl Worker {
         }
     }
 
+    /// Tells the ownership which process has connected, and makes that the peer.
     fn welcome(&mut self, socket: UnixStream) -> io::Result<()> {
-        let (peer, ino) = (identify(&socket, self.added_at).unwrap_or_default(), self.image.ino());
-        let had_other =
-            self.last_guest.as_ref().map_or(Ok(false), |it| it.had_other_file(peer, ino))?;
+        let peer = identify(&socket, self.added_at).unwrap_or_default();
+        let ino = self.image.ino();
+        let had_other = match &self.last_guest {
+            Some(last_guest) => last_guest.had_other_file(peer, ino)?,
+            None => false,
+        };
+
         self.image.with_owner(|owner| owner.handle_connect(peer, had_other));
         self.image.measure_again();
         self.connect(SavedConnection::new(socket))

@@ -1,7 +1,8 @@
 //! The start of an export's thread, and the state with which another process continues it.
 //!
 //! The state is saved whenever it changes, so a reload and a crash take the same path. The peer
-//! notices neither: QEMU cannot reconnect safely while its guest is paused or migrates.
+//! notices neither: QEMU cannot reconnect safely while its guest is paused or migrates. See
+//! `docs/internals/mount/disks.md`.
 
 use super::super::State;
 use super::super::connection::{Layout, SavedConnection, Setup};
@@ -54,37 +55,44 @@ impl Worker {
     /// Saves the state if it has changed.
     pub(super) fn save(&mut self) {
         let claim = self.image.owner().map(Ownership::claim);
-        if !std::mem::take(&mut self.is_unsaved) && claim == self.saved_claim.as_ref() {
+        let was_unsaved = std::mem::take(&mut self.is_unsaved);
+        if !was_unsaved && claim == self.saved_claim.as_ref() {
             return;
         }
+
         let user = |claim: Option<&Claim>| claim?.user(self.image.ino());
-        if let Some((peer, ino)) =
-            user(claim).filter(|it| Some(*it) != user(self.saved_claim.as_ref()))
+        if let Some((peer, ino)) = user(claim)
+            && user(self.saved_claim.as_ref()) != Some((peer, ino))
         {
             self.with_last_guest(|last| last.record(peer, ino));
         }
+
         self.saved_claim = claim.cloned();
         self.store(Layout::Grouped);
     }
 
-    /// Saves it in the layout that all releases read.
+    /// Saves the state in the layout that all releases read.
     pub(super) fn save_for_reload(&mut self) {
         self.store(Layout::Whole);
     }
 
+    /// Replaces the saved state. If that fails, the ledger says that it is outdated.
     fn store(&mut self, layout: Layout) {
-        let mut store = || {
-            self.image.export.store.state.replace(&Bundle::of(&Saved {
-                size: self.image.disk().size,
-                claim: self.saved_claim.clone(),
-                connection: self.peer.as_mut().map(|it| it.connection.save(layout)).transpose()?,
-                transfers: self.in_flight.probe().map(Fd::copy).transpose()?,
-            })?)
-        };
-        let warn = |error: &io::Error| {
+        let stored = self.try_store(layout);
+        if let Err(error) = &stored {
             self.image.export.warn(&format!("its guest would not outlast a crash: {error}"));
+        }
+        self.image.ledger.set_outdated(stored.is_err());
+    }
+
+    fn try_store(&mut self, layout: Layout) -> io::Result<()> {
+        let saved = Saved {
+            size: self.image.disk().size,
+            claim: self.saved_claim.clone(),
+            connection: self.peer.as_mut().map(|peer| peer.connection.save(layout)).transpose()?,
+            transfers: self.in_flight.probe().map(Fd::copy).transpose()?,
         };
-        self.image.ledger.set_outdated(store().inspect_err(warn).is_err());
+        self.image.export.store.state.replace(&Bundle::of(&saved)?)
     }
 
     /// Gets the file and the connection. Returns false if the export is not to be served.
@@ -113,6 +121,7 @@ impl Worker {
             }
             Origin::Crashed => self.continue_after_crash(),
         };
+
         if let Err(error) = continued {
             self.image.export.warn(&format!(
                 "all requests fail: {error}; stop the guest, and then add the export again"
@@ -123,6 +132,7 @@ impl Worker {
         true
     }
 
+    /// Records that the previous process may have acknowledged a write that is not synced.
     fn inherit_risk(&mut self, is_unsynced: bool) {
         if is_unsynced {
             self.image.unsynced.note_change(BootClock.now());
@@ -133,10 +143,12 @@ impl Worker {
     fn continue_after_reload(&mut self, handle: Option<Handle>) -> io::Result<()> {
         let Saved { size, claim, connection, .. } =
             self.image.export.store.state.read()?.parse()?;
+
         // Version 0.4 keeps the lock of a path, but drops it from the claim.
         if claim.as_ref().is_some_and(|claim| claim.path_id().is_none()) {
             self.image.unlock_path();
         }
+
         self.image.inherit(handle.zip(claim), size);
         self.inherit_risk(self.image.ledger.is_unsynced());
         connection.map_or(Ok(()), |connection| self.connect(connection))
@@ -146,25 +158,35 @@ impl Worker {
         let Saved::<Setup> { size, mut claim, mut connection, transfers } =
             self.image.export.store.state.read()?.parse()?;
         self.image.inherit(None, size);
+
         if self.image.ledger.is_outdated() {
-            // An error means that the peer has left.
-            let _ = connection.take().map(|it| it.socket().shutdown(Shutdown::Both));
+            if let Some(connection) = connection.take() {
+                // An error means that the peer has left.
+                let _ = connection.socket().shutdown(Shutdown::Both);
+            }
             self.image.ledger.clear();
             if claim.as_ref().is_some_and(Claim::has_owned) {
                 return Err(io::Error::other("the crash has interrupted a change of the queues"));
             }
             claim = claim.map(|_| Claim::default());
         }
+
         if let Some(connection) = &connection {
             let mut control = locked(&self.image.export.control);
-            (control.state, control.peer) =
-                (State::Blocked, Some(connection.socket().try_clone()?));
+            let socket = connection.socket().try_clone()?;
+            control.state = State::Blocked;
+            control.peer = Some(socket);
         }
-        transfers.iter().for_each(|probe| self.await_transfers(probe));
+        if let Some(probe) = &transfers {
+            self.await_transfers(probe);
+        }
+
         let ledger = &self.image.ledger;
-        let claim = claim.map(|it| it.without_locks(ledger.mtime_max(), ledger.is_unsynced()));
+        let claim =
+            claim.map(|claim| claim.without_locks(ledger.mtime_max(), ledger.is_unsynced()));
         let opened = claim.map_or(Ok(()), |claim| self.image.open(self.image.caller(), claim));
         locked(&self.image.export.control).peer = None;
+
         // Even without the file, the connection is needed to fail the guest's requests.
         connection.map_or(Ok(()), |connection| self.connect(connection))?;
         opened.map_err(io::Error::other)

@@ -1,6 +1,11 @@
 //! The extension of the data cache into free memory: which blocks enter the reclaimable area, and
 //! the thread that copies them there.
 //!
+//! The locked slots are few, and the host often has far more memory free. The *reclaimable area*
+//! uses that memory until the kernel needs it. The thread fills the area in *batches*, and then
+//! *offers* their pages, which lets the kernel discard them. See
+//! `docs/internals/mount/data-cache.md`.
+//!
 //! ```text
 //!   main area --first read--> queue --reserve, allocate, store, offer--> reclaimable area
 //! ```
@@ -79,8 +84,12 @@ impl Extension {
         if blocks == 0 || locked(cache).extension.is_some() {
             return Ok(());
         }
+
         let memory = Arc::new(ReclaimableMemory::new(blocks as usize * BLOCK_BYTES)?);
-        let (area, shared) = (ReclaimableArea::new(Arc::clone(&memory), blocks), Arc::clone(cache));
+        let area = ReclaimableArea::new(Arc::clone(&memory), blocks);
+
+        // The thread ends if it finds no extension, so the lock is held until that is in place.
+        let shared = Arc::clone(cache);
         let mut contents = locked(cache);
         let thread = thread::Builder::new().name("data-cache".to_owned()).spawn(move || {
             if let Err(error) = run(&shared, &memory) {
@@ -88,9 +97,13 @@ impl Extension {
                 drop(Extension::remove(&shared));
             }
         })?;
-        let (history, queue) = (History::new(blocks), VecDeque::new());
-        let delay_blocks = main_blocks / 4;
-        contents.extension = Some(Extension { area, history, queue, delay_blocks, thread });
+        contents.extension = Some(Extension {
+            area,
+            history: History::new(blocks),
+            queue: VecDeque::new(),
+            delay_blocks: main_blocks / 4,
+            thread,
+        });
         Ok(())
     }
 
@@ -105,7 +118,10 @@ impl Extension {
     fn remove(cache: &Mutex<Contents>) -> Option<Extension> {
         let Contents { slots, extension } = &mut *locked(cache);
         let extension = extension.take()?;
-        slots.all.iter_mut().for_each(|slot| (slot.is_queued, slot.is_read) = (false, false));
+        for slot in &mut slots.all {
+            slot.is_queued = false;
+            slot.is_read = false;
+        }
         Some(extension)
     }
 
@@ -122,6 +138,7 @@ impl Extension {
         fits_main_area || self.has_room() || self.area.has_victim(interval)
     }
 
+    /// Whether the area has a free slot for one more block than are queued.
     fn has_room(&self) -> bool {
         self.area.room() > self.queue.len()
     }
@@ -133,18 +150,25 @@ impl Extension {
 
     /// Records that the slot at this position has served a read.
     pub(super) fn note_read(&mut self, (at, slot): (usize, &mut Slot), since: Epoch) {
-        let Some(epoch) = slot.epoch.filter(|_| !slot.is_read) else { return };
+        let Some(epoch) = slot.epoch else { return };
+        if slot.is_read {
+            return;
+        }
         slot.is_read = true;
 
         let last_read = self.history.insert(slot.blkno, epoch, since, self.area.count_read());
         let interval = last_read.map(|then| self.area.age(then));
-        if slot.area == Area::Main
-            && !slot.is_queued
-            && self.queue.len() < 3 * self.delay_blocks
-            && (self.has_room()
-                || self.area.has_stored(slot.blkno, since)
-                || interval.is_some_and(|ticks| self.area.has_victim(ticks)))
-        {
+
+        let may_queue =
+            slot.area == Area::Main && !slot.is_queued && self.queue.len() < 3 * self.delay_blocks;
+        if !may_queue {
+            return;
+        }
+
+        let finds_slot = self.has_room()
+            || self.area.has_stored(slot.blkno, since)
+            || interval.is_some_and(|ticks| self.area.has_victim(ticks));
+        if finds_slot {
             slot.is_queued = true;
             self.queue.push_back((at, interval.unwrap_or(0)));
             if self.has_batch() {
@@ -178,6 +202,7 @@ impl Extension {
                     batch.push((at, offset));
                     continue;
                 }
+                // A block of zeros needs no page.
                 self.area.store(slot.blkno, epoch, block);
             }
             slot.is_queued = false;
@@ -188,7 +213,20 @@ impl Extension {
 
 /// The contents of a slot, if they are valid and have served a read.
 fn read_contents(slot: &Slot) -> Option<(Epoch, &[u8; BLOCK_BYTES])> {
-    Some((slot.epoch.filter(|_| slot.is_read)?, slot.bytes.as_ref()?.first_chunk()?))
+    if !slot.is_read {
+        return None;
+    }
+    Some((slot.epoch?, slot.bytes.as_ref()?.first_chunk()?))
+}
+
+/// The ranges of the area's memory that the blocks of a batch take.
+fn pages_of(batch: &[(usize, usize)]) -> RangeSet<usize> {
+    let runs = batch.chunk_by(|(_, offset), (_, next)| offset + BLOCK_BYTES == *next);
+    runs.map(|run| {
+        let (_, start) = run[0];
+        start..start + run.len() * BLOCK_BYTES
+    })
+    .collect()
 }
 
 /// The main loop of the thread, which ends with the extension.
@@ -197,17 +235,22 @@ fn run(cache: &Mutex<Contents>, memory: &ReclaimableMemory) -> io::Result<()> {
     loop {
         let batch = match &mut *locked(cache) {
             Contents { extension: None, .. } => return Ok(()),
-            Contents { slots, extension: Some(it) } => {
-                it.has_batch().then(|| it.reserve_batch(slots))
+            Contents { slots, extension: Some(extension) } => {
+                extension.has_batch().then(|| extension.reserve_batch(slots))
             }
         };
         let Some(batch) = batch else {
             thread::park();
             continue;
         };
-        let runs = batch.chunk_by(|before, next| before.1 + BLOCK_BYTES == next.1);
-        let pages: RangeSet<_> = runs.map(|it| it[0].1..it[0].1 + it.len() * BLOCK_BYTES).collect();
-        pages.iter().for_each(|bytes| memory.allocate(bytes.clone()));
+
+        // Page faults are slow, so they are taken without the lock.
+        let pages = pages_of(&batch);
+        for bytes in pages.iter() {
+            memory.allocate(bytes.clone());
+        }
+
+        // A write may have invalidated a slot meanwhile, so each is examined again.
         for part in batch.chunks(LOCKED_BLOCKS) {
             let Contents { slots, extension } = &mut *locked(cache);
             let Some(extension) = extension else { return Ok(()) };
@@ -219,8 +262,11 @@ fn run(cache: &Mutex<Contents>, memory: &ReclaimableMemory) -> io::Result<()> {
                 }
             }
         }
+
         let older = if offered.len() == REPEAT_BATCHES { offered.pop_front() } else { None };
         offered.push_back(pages.clone());
-        older.into_iter().chain([pages]).flatten().try_for_each(|bytes| memory.offer(bytes))?;
+        for bytes in older.into_iter().flatten().chain(pages) {
+            memory.offer(bytes)?;
+        }
     }
 }

@@ -9,6 +9,8 @@
 //! | 1 | a quarter | the 4 before those |
 //! | 2 | a sixteenth | the 16 before those |
 //!
+//! See `docs/internals/mount/data-cache.md`.
+//!
 //! # Invariants
 //!
 //! * Each of `chunks` is in one level's `order`, and no level exceeds its `capacity`.
@@ -67,6 +69,7 @@ pub(super) struct History {
     levels: [Level; LEVELS.len()],
 }
 
+/// The bit of a block in `Visit::blocks`.
 fn bit(blkno: u64) -> u32 {
     1 << (blkno % CHUNK_BLOCKS)
 }
@@ -98,6 +101,7 @@ impl History {
         });
         let before = chunk.last_read(blkno, since);
 
+        // Another client may have changed what was read before `since`.
         if chunk.epoch < since {
             *chunk = Chunk::default();
         }

@@ -1,5 +1,8 @@
 //! The reclaimable area of the data cache: blocks in pages that the kernel may discard.
 //!
+//! The kernel takes such a page without telling the mount, and it then reads as zeros. So the area
+//! must find out by itself whether a copy is whole. See `docs/internals/mount/data-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A discard only turns bytes into zeros, possibly during a copy. A block serves a read only if
@@ -81,9 +84,16 @@ fn table_of(blkno: u64) -> usize {
 impl<P: ReclaimablePages> ReclaimableArea<P> {
     /// An empty area in memory for this many blocks: at least one.
     pub fn new(pages: P, blocks: u32) -> ReclaimableArea<P> {
-        let (capacity, index) = (blocks as usize, vec![HashTable::new(); TABLES]);
-        let (entries, used_at, blocks_read, hand, last) = Default::default();
-        ReclaimableArea { pages, capacity, entries, used_at, blocks_read, index, hand, last }
+        ReclaimableArea {
+            pages,
+            capacity: blocks as usize,
+            entries: Vec::new(),
+            used_at: Vec::new(),
+            blocks_read: 0,
+            index: vec![HashTable::new(); TABLES],
+            hand: 0,
+            last: 0,
+        }
     }
 
     /// Counts a block that has served a read, from any source. Returns the time.
@@ -106,7 +116,8 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.age(self.used_at[at]) / 2 >= interval
     }
 
-    /// Whether such a block would probably find a slot to take. Moves the hand towards that.
+    /// Whether a block that was read again after `interval` ticks would probably find a slot to
+    /// take. Moves the hand towards that.
     pub(super) fn has_victim(&mut self, interval: u32) -> bool {
         for _ in 0..SEARCH_MAX.min(self.entries.len()) {
             if self.yields_to(self.hand, interval) {
@@ -122,17 +133,19 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.capacity - self.entries.len()
     }
 
+    /// The slot of a block, whether or not that is valid.
     fn slot(&mut self, blkno: u64) -> Option<usize> {
         let has_it = |at: usize| self.entries.get(at).is_some_and(|entry| entry.blkno == blkno);
-        self.last = match has_it(self.last + 1) {
-            true => self.last + 1,
-            false => {
-                *self.index[table_of(blkno)].find(hash(blkno), |at| has_it(*at as usize))? as _
-            }
-        };
+        if has_it(self.last + 1) {
+            self.last += 1;
+        } else {
+            let table = &self.index[table_of(blkno)];
+            self.last = *table.find(hash(blkno), |at| has_it(*at as usize))? as usize;
+        }
         Some(self.last)
     }
 
+    /// The slot of a block that is valid `since` this epoch.
     fn find(&mut self, blkno: u64, since: Epoch) -> Option<usize> {
         self.slot(blkno).filter(|at| self.entries[*at].is_valid && self.entries[*at].epoch >= since)
     }
@@ -142,11 +155,12 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.find(blkno, since).is_some()
     }
 
-    /// Whether that copy was still there a moment ago.
+    /// Whether a valid copy of the block was still there a moment ago.
     pub(super) fn contains(&mut self, blkno: u64, since: Epoch) -> bool {
         self.find(blkno, since).is_some_and(|at| self.entries[at].sum == 0 || self.is_resident(at))
     }
 
+    /// Whether the kernel has left the page of this slot, judged by one byte that is not zero.
     fn is_resident(&mut self, at: usize) -> bool {
         let mut byte = [0];
         self.pages.read(at * BLOCK_BYTES + usize::from(self.entries[at].nonzero_at), &mut byte);
@@ -157,7 +171,8 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     /// have changed `block`.
     pub fn copy(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
         let Some(at) = self.find(blkno, since) else { return false };
-        (self.entries[at].is_used, self.used_at[at]) = (true, self.count_read());
+        self.entries[at].is_used = true;
+        self.used_at[at] = self.count_read();
         self.copy_slot(at, block)
     }
 
@@ -166,11 +181,13 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.find(blkno, since).is_some_and(|at| self.copy_slot(at, block))
     }
 
+    /// Copies the block of a slot. Returns whether the copy is whole.
     fn copy_slot(&mut self, at: usize, block: &mut [u8; BLOCK_BYTES]) -> bool {
         if self.entries[at].sum == 0 {
             block.fill(0);
             return true;
         }
+
         mutant!(ReclaimTestedBeforeCopy => {
             return self.is_resident(at).then(|| self.pages.read(at * BLOCK_BYTES, block)).is_some();
         });
@@ -182,7 +199,8 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     /// Invalidates a block.
     pub fn invalidate(&mut self, blkno: u64) {
         if let Some(at) = self.slot(blkno) {
-            (self.entries[at].is_valid, self.entries[at].is_used) = (false, false);
+            self.entries[at].is_valid = false;
+            self.entries[at].is_used = false;
             // Any block may take its slot.
             self.used_at[at] = Tick(self.now().0.wrapping_sub(u32::MAX / 2));
         }
@@ -194,10 +212,12 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.reserve_repeated(blkno, 0)
     }
 
-    /// The same for a block that was read again after `interval` ticks.
+    /// Gives a slot to a block that was read again after `interval` ticks, as
+    /// [`reserve`](Self::reserve) does. The longer the interval, the fewer blocks it may displace.
     pub(super) fn reserve_repeated(&mut self, blkno: u64, interval: u32) -> Option<usize> {
         let at = self.slot(blkno).or_else(|| self.insert(blkno, interval))?;
-        (self.entries[at].is_valid, self.used_at[at]) = (false, self.now());
+        self.entries[at].is_valid = false;
+        self.used_at[at] = self.now();
         Some(at * BLOCK_BYTES)
     }
 
@@ -206,6 +226,7 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
         self.entries.resize(self.entries.len().max(at + 1), Entry::default());
         self.used_at.resize(self.entries.len(), Tick::default());
         self.entries[at] = Entry { blkno, ..Entry::default() };
+
         let rehash = |at: &u32| hash(self.entries[*at as usize].blkno);
         self.index[table_of(blkno)].insert_unique(hash(blkno), at as u32, rehash);
         Some(at)
@@ -213,26 +234,42 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
 
     /// Removes a slot from the index.
     fn evict(&mut self, interval: u32) -> Option<usize> {
-        let at = (0..SEARCH_MAX).find_map(|_| {
-            let at = self.hand;
-            self.hand = (at + 1) % self.capacity;
-            let is_spared = std::mem::take(&mut self.entries[at].is_used);
-            (!is_spared && self.yields_to(at, interval)).then_some(at)
-        })?;
+        let at = self.advance_hand(interval)?;
+
         let blkno = self.entries[at].blkno;
         let table = &mut self.index[table_of(blkno)];
-        table.find_entry(hash(blkno), |it| *it as usize == at).expect("it is indexed").remove();
+        let indexed = table.find_entry(hash(blkno), |other| *other as usize == at);
+        indexed.expect("it is indexed").remove();
+
         if table.len() < table.capacity() / 3 {
             table.shrink_to_fit(|at| hash(self.entries[*at as usize].blkno));
         }
         Some(at)
     }
 
+    /// Moves the clock's hand past the next slot that yields to a block with this interval, and
+    /// returns that slot. The slots that it passes lose their mark of use.
+    fn advance_hand(&mut self, interval: u32) -> Option<usize> {
+        for _ in 0..SEARCH_MAX {
+            let at = self.hand;
+            self.hand = (at + 1) % self.capacity;
+
+            let is_spared = std::mem::take(&mut self.entries[at].is_used);
+            if !is_spared && self.yields_to(at, interval) {
+                return Some(at);
+            }
+        }
+        None
+    }
+
     /// Stores a block that was read in this epoch, if it has a [slot](Self::reserve).
     pub fn store(&mut self, blkno: u64, epoch: Epoch, block: &[u8; BLOCK_BYTES]) {
         let Some(at) = self.slot(blkno) else { return };
-        let (entry, sum) = (&mut self.entries[at], word_sum(block));
+        let entry = &mut self.entries[at];
+        let sum = word_sum(block);
         *entry = Entry { epoch, sum, is_valid: true, ..*entry };
+
+        // A block of zeros needs no page.
         if sum != 0 {
             entry.nonzero_at = block.iter().take_while(|byte| **byte == 0).count() as u16;
             self.pages.write(at * BLOCK_BYTES, block);
@@ -241,7 +278,8 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
 
     /// An estimate of the memory that the kernel has not taken back. It does not report that.
     pub(super) fn resident_bytes(&mut self) -> usize {
-        let (slots, samples) = (self.entries.len(), self.entries.len().min(SAMPLES));
+        let slots = self.entries.len();
+        let samples = slots.min(SAMPLES);
         let resident = (0..samples).filter(|nth| self.is_resident(nth * slots / samples)).count();
         (resident * slots).checked_div(samples).unwrap_or(0) * BLOCK_BYTES
     }

@@ -1,5 +1,9 @@
 //! The locked part of the data cache: its slots, their index, and their replacement.
 //!
+//! A mount must make progress without further memory, so these slots are mapped at startup, and
+//! blocks compete for them. A slot is named by its *position* in `Slots::all`. It is *spent* once
+//! the page cache has its block. See `docs/internals/mount/data-cache.md`.
+//!
 //! # Invariants
 //!
 //! * Large files are read ahead into an [`Area`] of their own, so they evict no other data. There
@@ -62,7 +66,7 @@ enum Tenure {
     Kept,
     /// It was read ahead for the page cache.
     Awaited,
-    /// The same, and the sweep has passed it.
+    /// It has stayed unused or invalid for a while. The next sweep spends it.
     Overdue,
     /// It is not needed any more.
     Spent,
@@ -92,7 +96,8 @@ pub(super) struct Slot {
 
 impl Slot {
     pub(super) fn note_use(&mut self) {
-        self.is_used_again |= std::mem::replace(&mut self.is_used, true);
+        self.is_used_again |= self.is_used;
+        self.is_used = true;
         self.tenure = Tenure::Kept;
     }
 
@@ -104,11 +109,13 @@ impl Slot {
         if !area.is_paged() {
             self.tenure = Tenure::Kept;
         } else if !was_valid {
-            (self.is_used, self.is_used_again) = (false, false);
+            self.is_used = false;
+            self.is_used_again = false;
             self.tenure = if self.area == Area::Main { Tenure::Awaited } else { Tenure::Kept };
         }
     }
 
+    /// Whether it may be given to another block.
     fn is_idle(&self) -> bool {
         self.bytes.is_some() && !self.is_queued
     }
@@ -143,10 +150,17 @@ impl Slots {
             [STREAMING_BLOCKS, main_blocks].map(|capacity| Clock { capacity, ..Clock::default() });
         let unused =
             zeroed((STREAMING_BLOCKS + main_blocks) * BLOCK_BYTES)?.chunks_mut(BLOCK_BYTES);
-        let (all, index, spent, swept) = Default::default();
-        Ok(Slots { all, index, areas, spent, swept, unused })
+        Ok(Slots {
+            all: Vec::new(),
+            index: BTreeMap::new(),
+            areas,
+            spent: VecDeque::new(),
+            swept: 0,
+            unused,
+        })
     }
 
+    /// The position of the slot of this block, whether or not that is valid.
     pub(super) fn position(&self, blkno: u64) -> Option<usize> {
         let at = self.index.get(&(blkno / CHUNK_BLOCKS))?[(blkno % CHUNK_BLOCKS) as usize];
         (at != NONE).then_some(at as usize)
@@ -198,7 +212,8 @@ impl Slots {
         }
 
         slot.tenure = Tenure::Spent;
-        if !std::mem::replace(&mut slot.is_listed, true) {
+        if !slot.is_listed {
+            slot.is_listed = true;
             self.spent.push_back(at);
         }
     }
@@ -256,14 +271,20 @@ impl Slots {
     /// Frees the next slot of a full area that is idle, and not spared.
     fn evict(&mut self, area: Area) -> Option<usize> {
         let clock = &mut self.areas[area as usize];
-        let at = (0..2 * clock.capacity).find_map(|_| {
+
+        // The first round may only clear `is_used_again`.
+        for _ in 0..2 * clock.capacity {
             let at = clock.slots[clock.hand] as usize;
             clock.hand = (clock.hand + 1) % clock.capacity;
+
             let slot = &mut self.all[at];
-            let is_spared = std::mem::take(&mut slot.is_used_again) && area == Area::Main;
-            (slot.is_idle() && !is_spared).then_some(at)
-        })?;
-        Some(self.vacate(at))
+            let was_used_again = std::mem::take(&mut slot.is_used_again);
+            let is_spared = was_used_again && area == Area::Main;
+            if slot.is_idle() && !is_spared {
+                return Some(self.vacate(at));
+            }
+        }
+        None
     }
 
     /// Removes a slot from the index. Returns its position.
