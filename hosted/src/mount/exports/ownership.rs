@@ -456,6 +456,7 @@ impl Ownership {
         let attr = self.attr.take();
         match stage {
             Stage::Writing => {
+                assert!(self.claim.is_owner, "only the owner's guest writes to an image");
                 self.owes_sync = true;
                 self.wants_write = false;
             }

@@ -289,6 +289,9 @@ impl Slots {
 
     /// Removes a slot from the index. Returns its position.
     fn vacate(&mut self, at: usize) -> usize {
+        // A read in flight would bring the old block's data to the new one.
+        assert!(self.all[at].is_idle(), "only an idle slot is reused");
+
         self.set_position(self.all[at].blkno, NONE);
         at
     }
