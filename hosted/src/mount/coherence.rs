@@ -14,6 +14,9 @@
 //! The module starts no thread and makes no system call of its own: it reaches the kernel through
 //! [`Kernel`]. The simulator therefore runs it unchanged against a model of the kernel.
 //!
+//! `docs/internals/mount/metadata-cache.md` describes entries, attributes and ACLs. Beside it,
+//! `page-cache.md`, `file-size.md` and `listings.md` describe the other caches.
+//!
 //! # Invariants
 //!
 //! * Only the `async` methods block. A notification can wait for a request in flight, so a thread
@@ -81,7 +84,7 @@ const LATE_WRITE_BACK: Duration = Duration::from_secs(1);
 /// copies entries to its buffer, and a fault there can wait for the lock. After that, the
 /// [readers of the listing wait](late_drops) instead.
 const LISTINGS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The first pause between two checks of that.
+/// The first pause between two checks of whether a listing has been dropped.
 const LISTINGS_POLL: Duration = Duration::from_micros(50);
 
 /// The kernel's side of a mount: notifications, evidence about threads, and time.
@@ -106,8 +109,8 @@ pub trait Kernel {
     /// LOOKUP and ACL requests that it has already sent for the inode.
     fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified>;
 
-    /// The same, and drops the pages of a byte range. Waits for locked pages, and writes back
-    /// dirty ones.
+    /// Invalidates an inode's attributes and ACLs, and drops the pages of a byte range. Waits for
+    /// locked pages, and writes back dirty ones.
     async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified>;
 
     /// Has the kernel write a file's dirty pages back in large requests, if it can. An invalidation
@@ -117,7 +120,8 @@ pub trait Kernel {
     /// The size that the kernel has cached for a file, if the mount can reach its own files.
     async fn cached_size(&self, ino: Ino) -> Option<u64>;
 
-    /// Makes the kernel send a GETATTR for such a file, from another thread.
+    /// Makes the kernel send a GETATTR for a file, from another thread, if the mount can reach its
+    /// own files.
     fn ask_for_attributes(&self, ino: Ino);
 
     /// Whether a page can be dropped while a copy of it is still being written back (before Linux
@@ -216,7 +220,8 @@ pub struct Tracked {
 impl Tracked {
     /// The file whose mapped pages the request writes back.
     pub(super) fn mapped_file(&self) -> Option<Ino> {
-        self.changed_file.filter(|_| matches!(self.replaced, Some(Replaced::WrittenBack { .. })))
+        let writes_back = matches!(self.replaced, Some(Replaced::WrittenBack { .. }));
+        if writes_back { self.changed_file } else { None }
     }
 
     /// Whether it reads pages for a descriptor that reads through the page cache.
@@ -268,19 +273,69 @@ impl Coherence {
     /// The record of a kernel with pages of this size, which has cached nothing.
     #[must_use]
     pub fn new(page_size: PageSize) -> Coherence {
-        let (metadata, listings, listers, late_drops, crash_state) = Default::default();
-        let pages = Mutex::new(Pages::new(page_size));
-        let turns = Turns::new(page_size);
-        Coherence { metadata, pages, turns, listings, listers, late_drops, crash_state }
+        Coherence {
+            metadata: Metadata::default(),
+            pages: Mutex::new(Pages::new(page_size)),
+            turns: Turns::new(page_size),
+            listings: Mutex::default(),
+            listers: Mutex::default(),
+            late_drops: Mutex::default(),
+            crash_state: OnceLock::new(),
+        }
     }
 
     /// Records a request, in the order in which the kernel sent them.
     pub fn begin(&self, id: RequestId, request: &Request<Buffer>, details: Details) -> Tracked {
-        let (op, thread) = (&request.op, request.caller.pid);
+        let op = &request.op;
+        let thread = request.caller.pid;
         let turn = self.turns.begin(id, request, details);
-        let mut subject = match *op {
+
+        let mut subject = self.begin_subject(op, details);
+        let resize = self.metadata.begin(thread, op, &mut subject);
+
+        let role = Role::of(op);
+        match role {
+            Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
+            Role::Opens(Some(ino), _) => locked(&self.pages).begin_open(ino),
+            Role::None
+            | Role::Opens(None, _)
+            | Role::Queued(_)
+            | Role::Flushes(..)
+            | Role::Releases(_) => {}
+        }
+
+        let listing = match *op {
+            Op::Opendir { ino } => Listing::Opens(ino),
+            Op::Lookup { dir, .. } => Listing::LooksUp(dir),
+            Op::Getattr { .. } => Listing::Stats,
+            _ if Listings::concerns(op) => locked(&self.listings).begin(op),
+            _ => Listing::None,
+        };
+
+        let is_paged_read = matches!(*op,
+            Op::ReadPages { ino, handle, .. } if locked(&self.pages).is_paged(ino, handle));
+        Tracked {
+            thread,
+            subject,
+            role,
+            listing,
+            changed_dirs: op.changed_dirs(),
+            changed_file: changed_file(op),
+            resize,
+            replaced: Replaced::by(op),
+            turn,
+            is_direct: details.is_direct,
+            is_paged_read,
+            time: request.now,
+        }
+    }
+
+    /// Records a close or a write of an open file. Returns the subject of any request.
+    fn begin_subject(&self, op: &Op, details: Details) -> Subject {
+        match *op {
             Op::Release { ino, handle } => {
                 let mut pages = locked(&self.pages);
+                // The last close forgets the file, so this is read first.
                 let is_written = pages.is_written(ino);
                 match pages.close(ino, handle) {
                     Some(access) if access.writes() => Subject::WriterClosed { ino, is_written },
@@ -293,51 +348,6 @@ impl Coherence {
             }
             _ if details.is_ioctl => Subject::None,
             _ => Subject::of(op),
-        };
-        let resize = self.metadata.begin(thread, op, &mut subject);
-        let role = Role::of(op);
-        match role {
-            Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
-            Role::Opens(Some(ino), _) => locked(&self.pages).begin_open(ino),
-            Role::None
-            | Role::Opens(None, _)
-            | Role::Queued(_)
-            | Role::Flushes(..)
-            | Role::Releases(_) => {}
-        }
-        let changed_file = match *op {
-            Op::Open { ino, how } => how.truncate.then_some(ino),
-            Op::Write { ino, .. }
-            | Op::Setattr { ino, .. }
-            | Op::Fallocate { ino, .. }
-            | Op::Clone(CloneOp { ino, .. })
-            | Op::Setxattr { ino, .. }
-            | Op::Archive(ArchiveOp::Move { ino, .. } | ArchiveOp::Restore { ino, .. })
-            | Op::Removexattr { ino, .. } => Some(ino),
-            _ => None,
-        };
-        let listing = match *op {
-            Op::Opendir { ino } => Listing::Opens(ino),
-            Op::Lookup { dir, .. } => Listing::LooksUp(dir),
-            Op::Getattr { .. } => Listing::Stats,
-            _ if Listings::concerns(op) => locked(&self.listings).begin(op),
-            _ => Listing::None,
-        };
-        let is_paged_read = matches!(*op,
-            Op::ReadPages { ino, handle, .. } if locked(&self.pages).is_paged(ino, handle));
-        Tracked {
-            thread,
-            subject,
-            role,
-            listing,
-            changed_dirs: op.changed_dirs(),
-            changed_file,
-            resize,
-            replaced: Replaced::by(op),
-            turn,
-            is_direct: details.is_direct,
-            is_paged_read,
-            time: request.now,
         }
     }
 
@@ -353,6 +363,7 @@ impl Coherence {
             Ok(request) => request,
             Err(action) => return vec![*action],
         };
+
         if let Op::Readdir { ino, handle, from, omit, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
             *omit = locked(&self.listers).begin(kernel.now(), request.caller.pid, *ino, *from);
@@ -362,10 +373,15 @@ impl Coherence {
         {
             return vec![Work::DropListingAndOpen(ino, id, Box::new(request)).into()];
         }
+
         if let Op::Getattr { ino } = request.op {
             let passed = locked(&self.late_drops).hold(ino, id, request);
-            return passed.into_iter().map(|request| Action::Submit(id, request)).collect();
+            return match passed {
+                Some(request) => vec![Action::Submit(id, request)],
+                None => Vec::new(),
+            };
         }
+
         match Role::of(&request.op) {
             Role::Queued(ino) => locked(&self.pages).enqueue(ino, id, request),
             Role::WritesBack(ino)
@@ -441,10 +457,11 @@ impl Coherence {
     pub async fn drop_pages(&self, kernel: &impl Kernel, ino: Ino) {
         let ranges = locked(&self.pages).readable(ino);
         for range in ranges {
+            let notification = kernel.invalidate_pages(ino, range);
             // An error means that the connection has ended.
-            let _ =
-                self.turns.notify(kernel, ino, false, kernel.invalidate_pages(ino, range)).await;
+            let _ = self.turns.notify(kernel, ino, false, notification).await;
         }
+
         if kernel.writes_back_copies() {
             self.await_write_backs(kernel, ino).await;
         }
@@ -465,36 +482,17 @@ impl Coherence {
         mut outcome: Outcome<'_>,
         write: impl FnOnce(&ReplyTtl, Option<Caching>),
     ) -> Vec<Action> {
+        // Without a TTL the kernel sends a GETATTR before it uses cached pages. Late drops hold
+        // that request, and turns learn of a reader from it.
         if !outcome.ttl.attributes.is_zero() && !locked(&self.late_drops).is_empty() {
             outcome.ttl.attributes = Duration::ZERO;
         }
         if tracked.turn.forbids_ttl() {
             outcome.ttl.attributes = Duration::ZERO;
         }
-        let open = |file, access| Some(self.open(policy, tracked, file, access, &outcome.ttl));
-        if let Some((ino, replaced)) = tracked.changed_file.zip(tracked.replaced.clone()) {
-            locked(&self.pages).note_replaced(ino, replaced, outcome.result);
-        }
-        let (mut caching, mut actions) = (None, Vec::new());
-        match (tracked.role, outcome.result) {
-            (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
-                caching = open((ino, *handle), access);
-            }
-            (Role::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
-                caching = open((attr.ino, *handle), access);
-            }
-            (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
-                let mut pages = locked(&self.pages);
-                pages.count_read(|| kernel.now(), ino, id, *bytes);
-                actions = pages.dequeue(ino, id, Some(*bytes));
-            }
-            (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
-            (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
-            (Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Releases(_), _) => {}
-        }
-        if let Role::Opens(Some(ino), _) = tracked.role {
-            locked(&self.pages).end_open(ino);
-        }
+
+        let mut actions = Vec::new();
+        let mut caching = self.record_pages(kernel, policy, (id, tracked), outcome, &mut actions);
         // Only then does the kernel check a directory's attributes before it lists cached pages, so
         // that it stops when the mount does.
         if policy.most == Caching::ReadThrough {
@@ -503,10 +501,16 @@ impl Coherence {
         if let Subject::WriterClosed { ino, .. } = tracked.subject {
             actions.extend(locked(&self.pages).drop_unwritten(ino));
         }
-        if let Some(crash_state) = self.crash_state.get().filter(|_| outcome.result.is_ok()) {
+
+        if let Some(crash_state) = self.crash_state.get()
+            && outcome.result.is_ok()
+        {
             let changed = tracked.changed_dirs.into_iter().chain([tracked.changed_file]);
-            changed.flatten().for_each(|ino| crash_state.note_change(ino));
+            for ino in changed.flatten() {
+                crash_state.note_change(ino);
+            }
         }
+
         if *outcome.result == Err(OpError::Stale) {
             // The retried call then sends a GETATTR before it locks the directory again, and the
             // client can hold that request until the invalidation is over. An error means that the
@@ -515,19 +519,65 @@ impl Coherence {
                 let _ = kernel.invalidate_attributes(*dir);
             }
         }
+
         let Tracked { thread, subject, .. } = tracked;
         self.metadata.reply(kernel, &self.turns, (*thread, subject), outcome, |ttl| {
             self.note_attribute_use(kernel, tracked, Outcome { ttl: *ttl, ..outcome });
             write(ttl, caching);
         });
+
         self.turns.on_written(|| kernel.now(), &tracked.turn);
-        tracked.resize.into_iter().for_each(|step| self.metadata.end_step(kernel.now(), step));
-        if let (Some(crash_state), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
-            (self.crash_state.get(), outcome.result)
+        if let Some(step) = tracked.resize {
+            self.metadata.end_step(kernel.now(), step);
+        }
+        if let Some(crash_state) = self.crash_state.get()
+            && let Ok(Reply::Opened(handle) | Reply::Created(_, handle)) = outcome.result
         {
             crash_state.end_open(*handle);
         }
         actions
+    }
+
+    /// Records a reply's effect on cached pages, and adds what follows from it to `actions`.
+    /// Returns the use of the page cache, if the reply opens a file.
+    fn record_pages(
+        &self,
+        kernel: &impl Kernel,
+        policy: PagePolicy,
+        (id, tracked): (RequestId, &Tracked),
+        outcome: Outcome<'_>,
+        actions: &mut Vec<Action>,
+    ) -> Option<Caching> {
+        if let Some(ino) = tracked.changed_file
+            && let Some(replaced) = tracked.replaced.clone()
+        {
+            locked(&self.pages).note_replaced(ino, replaced, outcome.result);
+        }
+
+        let mut caching = None;
+        match (tracked.role, outcome.result) {
+            (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
+                caching = Some(self.open(policy, tracked, (ino, *handle), access, &outcome.ttl));
+            }
+            (Role::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
+                let file = (attr.ino, *handle);
+                caching = Some(self.open(policy, tracked, file, access, &outcome.ttl));
+            }
+            (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
+                let mut pages = locked(&self.pages);
+                pages.count_read(|| kernel.now(), ino, id, *bytes);
+                actions.extend(pages.dequeue(ino, id, Some(*bytes)));
+            }
+            (Role::Queued(ino), _) => actions.extend(locked(&self.pages).dequeue(ino, id, None)),
+            (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
+            (Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Releases(_), _) => {}
+        }
+
+        // The new handle is recorded by now, so the file never counts as closed in between.
+        if let Role::Opens(Some(ino), _) = tracked.role {
+            locked(&self.pages).end_open(ino);
+        }
+        caching
     }
 
     /// Records a new handle. Returns its use of the page cache.
@@ -575,12 +625,19 @@ impl Coherence {
         actions: &mut Vec<Action>,
     ) -> Option<Caching> {
         let listings = || locked(&self.listings);
+
         // The kernel notices these changes, but not a new `..` in a directory that has moved.
-        tracked.changed_dirs.iter().flatten().for_each(|dir| _ = listings().change(*dir));
-        if tracked.changed_dirs[0] != tracked.changed_dirs[1] {
-            let moved = ttl.renamed.into_iter().flatten();
-            actions.extend(moved.filter(|ino| listings().change(*ino)).map(drop_listing));
+        for dir in tracked.changed_dirs.into_iter().flatten() {
+            listings().change(dir);
         }
+        if tracked.changed_dirs[0] != tracked.changed_dirs[1] {
+            for moved in ttl.renamed.into_iter().flatten() {
+                if listings().change(moved) {
+                    actions.push(drop_listing(moved));
+                }
+            }
+        }
+
         match (tracked.listing, result) {
             (Listing::Opens(dir), Ok(Reply::Opened(handle))) => {
                 Some(listings().open(kernel.now(), tracked.thread, dir, *handle))
@@ -588,14 +645,18 @@ impl Coherence {
             (Listing::Lists { dir, handle, from }, Ok(Reply::Bytes)) => {
                 let now = kernel.now();
                 let is_cached = listings().list(now, (dir, handle, from), listing, ttl.attributes);
-                (!is_cached).then_some(Caching::Bypass)
+                if is_cached { None } else { Some(Caching::Bypass) }
             }
             (Listing::Stats, Ok(_)) => {
-                actions.extend(listings().stat(tracked.thread).map(drop_listing));
+                if let Some(dir) = listings().stat(tracked.thread) {
+                    actions.push(drop_listing(dir));
+                }
                 None
             }
             (Listing::LooksUp(dir), Ok(Reply::Entry(_))) => {
-                actions.extend(listings().look_up(dir).then(|| drop_listing(dir)));
+                if listings().look_up(dir) {
+                    actions.push(drop_listing(dir));
+                }
                 None
             }
             _ => None,
@@ -605,30 +666,36 @@ impl Coherence {
     /// Takes the client's request to invalidate what is cached under a lock.
     pub fn start_invalidation(&self, invalidation: Invalidation) -> Vec<Action> {
         let Some(kept) = invalidation.pages else {
-            let is_admitted = self.metadata.admit(invalidation);
-            return Vec::from_iter(
-                is_admitted.then(|| Work::InvalidateMetadata(invalidation).into()),
-            );
+            if self.metadata.admit(invalidation) {
+                return vec![Work::InvalidateMetadata(invalidation).into()];
+            }
+            // It starts when the one in progress has finished.
+            return Vec::new();
         };
+
         let mut pages = locked(&self.pages);
-        [pages.start_invalidation(invalidation, kept)]
-            .into_iter()
-            .chain(pages.limit_uncovered())
-            .collect()
+        let mut actions = vec![pages.start_invalidation(invalidation, kept)];
+        actions.extend(pages.limit_uncovered());
+        actions
     }
 
     /// Invalidates what it can when the lease has expired. Pages that may be dirty stay, unless the
     /// loss `is_permanent`.
     pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
         self.turns.lose_locks();
-        let pages = locked(&self.pages).lose_lease(is_permanent);
+        let mut actions = Vec::new();
+        actions.extend(locked(&self.pages).lose_lease(is_permanent));
+
+        // No lock waits for these drops, so they are late from the start.
         let dirs = locked(&self.listings).outdate(..);
-        let listings = dirs.into_iter().map(|dir| {
+        for dir in dirs {
             let is_done = Arc::default();
             locked(&self.late_drops).add(dir, &is_done);
-            Work::DropListing(dir, is_done).into()
-        });
-        pages.into_iter().chain(listings).chain([Work::InvalidateAllAttributes.into()]).collect()
+            actions.push(Work::DropListing(dir, is_done).into());
+        }
+
+        actions.push(Work::InvalidateAllAttributes.into());
+        actions
     }
 
     /// Drops the pages that cannot be dirty, because an evicted client's late write may have
@@ -689,11 +756,12 @@ impl Coherence {
         locked(listings).save(records);
     }
 
-    /// Restores a record, if it is one of those.
+    /// Restores a record, if it is of a kind that [`save`](Self::save) writes.
     pub fn restore(&self, record: &Record) {
         self.metadata.restore(record);
         locked(&self.pages).restore(record);
         locked(&self.listings).restore(record);
+
         // No record says whether a read-only handle is paged, so each may be.
         if let Record::PageUser { ino, handle, access } = *record
             && !access.writes()
@@ -720,8 +788,11 @@ impl Coherence {
                 // An error means that the connection has ended.
                 let _ = kernel.invalidate_pages(dir, 0..u64::MAX).await;
                 is_done.store(true, Ordering::SeqCst);
+
                 let held = locked(&self.late_drops).end();
-                held.into_iter().for_each(|(id, request)| perform(Action::Submit(id, request)));
+                for (id, request) in held {
+                    perform(Action::Submit(id, request));
+                }
             }
             Work::DropListingAndOpen(dir, id, request) => {
                 // An error means that the connection has ended.
@@ -746,8 +817,9 @@ impl Coherence {
                 self.invalidate_pages(kernel, id, &perform).await;
             }
             Work::AdmitReader(id) => {
-                let request = self.turns.admit_reader(kernel, id).await;
-                request.into_iter().for_each(|request| perform(Action::Submit(id, request)));
+                if let Some(request) = self.turns.admit_reader(kernel, id).await {
+                    perform(Action::Submit(id, request));
+                }
             }
             Work::WatchLateWriteBack(id, ino) => {
                 self.watch_late_write_back(kernel, id, ino, &perform).await;
@@ -763,22 +835,28 @@ impl Coherence {
         invalidation: Invalidation,
         perform: &impl Fn(Action),
     ) {
-        let dirs = match invalidation.includes_entries {
-            true => Vec::new(),
-            false => locked(&self.listings).release(&invalidation.name),
+        let dirs = if invalidation.includes_entries {
+            Vec::new()
+        } else {
+            locked(&self.listings).release(&invalidation.name)
         };
         self.metadata.invalidate(kernel, invalidation, &self.turns, perform).await;
         self.drop_listings(kernel, dirs, perform).await;
+
         let next = self.metadata.finish(&invalidation);
         perform(Action::Invalidated(invalidation));
-        next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
+        if let Some(next) = next {
+            perform(Work::InvalidateMetadata(next).into());
+        }
     }
 
     /// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].
     async fn drop_listings(&self, kernel: &impl Kernel, dirs: Vec<Ino>, perform: &impl Fn(Action)) {
         for dir in dirs {
-            let (is_done, deadline) = (Arc::default(), kernel.now().plus(LISTINGS_TIMEOUT));
+            let is_done = Arc::default();
+            let deadline = kernel.now().plus(LISTINGS_TIMEOUT);
             perform(Work::DropListing(dir, Arc::clone(&is_done)).into());
+
             let mut pause = LISTINGS_POLL;
             while !is_done.load(Ordering::SeqCst) && kernel.now() < deadline {
                 kernel.sleep(pause).await;
@@ -788,6 +866,7 @@ impl Coherence {
         }
     }
 
+    /// Makes an attempt at each file that an invalidation has left, until another overtakes it.
     async fn invalidate_pages(
         &self,
         kernel: &impl Kernel,
@@ -796,11 +875,13 @@ impl Coherence {
     ) {
         loop {
             let Some(attempt) = locked(&self.pages).attempt(id) else { return };
+            let ino = attempt.ino;
+            let is_for_lock = attempt.is_for_lock;
             if attempt.may_be_dirty {
-                kernel.write_back(attempt.ino).await;
+                kernel.write_back(ino).await;
             }
-            let (ino, is_for_lock) = (attempt.ino, attempt.is_for_lock);
-            let page_drop = attempt.is_complete.then(|| self.turns.begin_drop(ino)).flatten();
+
+            let page_drop = if attempt.is_complete { self.turns.begin_drop(ino) } else { None };
             for range in attempt.ranges {
                 let notification = kernel.invalidate_pages(ino, range);
                 // An error means that the connection has ended, and nothing more can be done.
@@ -809,12 +890,17 @@ impl Coherence {
                     return;
                 }
             }
-            page_drop.into_iter().for_each(|begun| self.turns.end_drop(kernel.now(), ino, begun));
-            if attempt.may_be_dirty && kernel.writes_back_copies() {
-                self.await_write_backs(kernel, attempt.ino).await;
+            if let Some(begun) = page_drop {
+                self.turns.end_drop(kernel.now(), ino, begun);
             }
-            let next = locked(&self.pages).finish_attempt(id, attempt.ino);
+
+            if attempt.may_be_dirty && kernel.writes_back_copies() {
+                self.await_write_backs(kernel, ino).await;
+            }
+
+            let next = locked(&self.pages).finish_attempt(id, ino);
             match next {
+                // This task goes on with the next file itself.
                 Some(Action::Run(_)) => {}
                 Some(action) => return perform(action),
                 None => return,
@@ -853,12 +939,31 @@ impl Coherence {
             if !locked(&self.pages).is_writing_back(id) {
                 return;
             }
+
             let actions = locked(&self.pages).skip_file(ino);
-            actions.into_iter().for_each(perform);
+            for action in actions {
+                perform(action);
+            }
         }
     }
 }
 
+/// The file whose data or attributes an operation changes.
+fn changed_file(op: &Op) -> Option<Ino> {
+    match *op {
+        Op::Open { ino, how } if how.truncate => Some(ino),
+        Op::Write { ino, .. }
+        | Op::Setattr { ino, .. }
+        | Op::Fallocate { ino, .. }
+        | Op::Clone(CloneOp { ino, .. })
+        | Op::Setxattr { ino, .. }
+        | Op::Archive(ArchiveOp::Move { ino, .. } | ArchiveOp::Restore { ino, .. })
+        | Op::Removexattr { ino, .. } => Some(ino),
+        _ => None,
+    }
+}
+
+/// A drop of a directory's cached listing that no lock waits for.
 fn drop_listing(dir: Ino) -> Action {
     Work::DropListing(dir, Arc::default()).into()
 }

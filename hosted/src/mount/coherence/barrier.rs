@@ -7,6 +7,9 @@
 //! * Or the kernel discards the reply, and the thread goes on with the inode's previous attributes,
 //!   however old they are.
 //!
+//! So an invalidation first waits until each such thread has applied its reply. See "The reply
+//! barrier" in `docs/internals/mount/metadata-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A thread has one synchronous request at a time, so one record for each thread is enough.
@@ -62,6 +65,7 @@ pub(super) struct SentInode {
     pub(super) is_getattr: bool,
 }
 
+/// A thread's last reply, which it may not have applied yet.
 #[derive(Debug)]
 struct Unapplied {
     sent: Sent,
@@ -96,7 +100,8 @@ impl Barrier {
     pub(super) fn add(&mut self, now: Instant, thread: u32, sent: Sent, ttl: Duration) {
         self.serials += 1;
         let entry_locks = sent.entry.iter().map(|(dir, _)| LockName::inode(*dir)).collect();
-        let (serial, deadline) = (self.serials, now.plus(ttl + REPLY_DELAY_MAX));
+        let serial = self.serials;
+        let deadline = now.plus(ttl + REPLY_DELAY_MAX);
         let last = Unapplied { sent, entry_locks, serial, deadline, unanswered: 1, nested: 0 };
         self.threads.insert(thread, last);
     }
@@ -109,13 +114,16 @@ impl Barrier {
     /// The thread has sent a request for which it may sleep while it applies its last reply.
     pub(super) fn on_nested_request(&mut self, thread: u32) -> Option<Awaited> {
         let last = self.threads.get_mut(&thread)?;
-        (last.unanswered, last.nested) = (last.unanswered + 1, last.nested + 1);
+        last.unanswered += 1;
+        last.nested += 1;
         self.last(thread)
     }
 
     /// This reply, or that to a request nested in it, has been written and has woken the thread.
     pub(super) fn on_written(&mut self, Awaited { thread, serial }: Awaited) {
-        if let Some(last) = self.threads.get_mut(&thread).filter(|last| last.serial == serial) {
+        if let Some(last) = self.threads.get_mut(&thread)
+            && last.serial == serial
+        {
             last.unanswered = last.unanswered.saturating_sub(1);
         }
     }
@@ -125,11 +133,12 @@ impl Barrier {
     /// it is applied while it is copied to the caller's buffer, which can sleep in any way.
     pub(super) fn sleep_mark(&self, awaited: Awaited) -> Option<u64> {
         let last = self.find(awaited)?;
-        (last.unanswered == 0 && last.sent.inode.is_some()).then_some(last.nested)
+        let is_listing = last.sent.inode.is_none();
+        if last.unanswered == 0 && !is_listing { Some(last.nested) } else { None }
     }
 
-    /// Whether an uninterruptible sleep is such a proof too. A reader that waits for another
-    /// thread's page sleeps so, and that page may be waiting for the invalidation.
+    /// Whether an uninterruptible sleep also proves that the reply was applied. A reader that waits
+    /// for another thread's page sleeps so, and that page may be waiting for the invalidation.
     pub(super) fn accepts_any_sleep(&self, awaited: Awaited) -> bool {
         self.find(awaited).and_then(|last| last.sent.inode).is_some_and(|inode| inode.is_getattr)
     }
@@ -144,7 +153,8 @@ impl Barrier {
 
     /// A rename has begun. A reply about the old name would now be applied to the new one.
     pub(super) fn on_rename(&mut self, from: &EntryKey, to: &EntryKey) {
-        let (old, new) = (LockName::inode(from.0), LockName::inode(to.0));
+        let old = LockName::inode(from.0);
+        let new = LockName::inode(to.0);
         for last in self.threads.values_mut() {
             if last.entry_locks.contains(&old) && !last.entry_locks.contains(&new) {
                 last.entry_locks.push(new);
@@ -156,10 +166,11 @@ impl Barrier {
     /// listings count for all locks of their group.
     pub(super) fn under(&self, invalidation: &Invalidation) -> Vec<Awaited> {
         let group = &invalidation.name.widened();
-        let is_under = |at: &Unapplied| {
-            let is_covered = at.sent.inode.is_none_or(|inode| invalidation.covers(inode.ino));
-            is_covered && at.sent.locks.contains(group) || at.entry_locks.contains(group)
+        let is_under = |last: &Unapplied| {
+            let is_covered = last.sent.inode.is_none_or(|inode| invalidation.covers(inode.ino));
+            (is_covered && last.sent.locks.contains(group)) || last.entry_locks.contains(group)
         };
+
         let replies = self.threads.iter().filter(|(_, last)| is_under(last));
         replies.map(|(thread, last)| Awaited { thread: *thread, serial: last.serial }).collect()
     }
@@ -176,16 +187,23 @@ impl Barrier {
         let Some(last) = self.find(awaited).filter(|last| now < last.deadline) else {
             return false;
         };
-        let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(&lock.widened()));
-        let discarded = inode.filter(|inode| {
-            let is_current = self.is_current(inode.ino, inode.grant);
-            mutant!(OnlyReplyDiscarded => let is_current = true);
-            inode.is_discardable && is_current
-        });
-        let Some(SentInode { ino, .. }) = discarded else { return true };
-        invalidate.push(ino);
+
+        // Only the attributes of a single inode can be discarded, not an entry or a listing.
+        if last.entry_locks.contains(&lock.widened()) {
+            return true;
+        }
+        let Some(inode) = last.sent.inode else { return true };
+        let is_current = self.is_current(inode.ino, inode.grant);
+        mutant!(OnlyReplyDiscarded => let is_current = true);
+        if !inode.is_discardable || !is_current {
+            return true;
+        }
+
+        invalidate.push(inode.ino);
         // Under a later grant, the attributes that the kernel keeps would no longer be current.
-        self.threads.entry(awaited.thread).and_modify(|last| last.sent.locks.clear());
+        if let Some(last) = self.threads.get_mut(&awaited.thread) {
+            last.sent.locks.clear();
+        }
         false
     }
 
@@ -210,8 +228,8 @@ impl Barrier {
     pub(super) fn save(&self, now: Instant, records: &mut Vec<Record>) {
         let Barrier { threads, current: _, serials: _ } = self;
         for (&thread, last) in threads.iter().filter(|(_, last)| now < last.deadline) {
-            let (ino, deadline) =
-                (last.sent.inode.map_or(Ino(0), |inode| inode.ino), last.deadline);
+            let ino = last.sent.inode.map_or(Ino(0), |inode| inode.ino);
+            let deadline = last.deadline;
             for (is_entry, locks) in [(false, &last.sent.locks), (true, &last.entry_locks)] {
                 for lock in locks {
                     let Scope::Group(first) = lock.scope() else { continue };
@@ -221,7 +239,7 @@ impl Barrier {
         }
     }
 
-    /// Restores one of them. Its reply is never taken to be discardable.
+    /// Restores a saved record. Its reply is never taken to be discardable.
     pub(super) fn restore(&mut self, record: &Record) {
         let Record::Unapplied { thread, deadline, ino, first, is_entry } = *record else { return };
         let inode = SentInode {
@@ -240,6 +258,8 @@ impl Barrier {
             unanswered: 0,
             nested: 0,
         };
+
+        // A reply was saved as one record for each of its locks.
         let last = self.threads.entry(thread).or_insert(new);
         let locks = if is_entry { &mut last.entry_locks } else { &mut last.sent.locks };
         locks.push(LockName::inode(first));
@@ -254,6 +274,7 @@ impl Barrier {
         self.threads.get(&thread).filter(|last| last.serial == serial)
     }
 
+    /// Ends a thread's record. Attributes that were prompt are now current in the kernel.
     fn mark_applied(&mut self, thread: u32) {
         let inode = self.threads.remove(&thread).and_then(|last| last.sent.inode);
         if let Some(SentInode { ino, grant, is_prompt: true, .. }) = inode {

@@ -32,7 +32,7 @@ impl PageSize {
         PageSize(bytes)
     }
 
-    /// That of the running kernel.
+    /// The page size of the running kernel.
     pub(in crate::mount) fn host() -> PageSize {
         PageSize::new(rustix::param::page_size() as u64)
     }
@@ -40,19 +40,23 @@ impl PageSize {
     /// The pages that these bytes are in.
     pub(super) fn whole_pages(self, at: u64, len: u32) -> Range<u64> {
         let end = at.saturating_add(len.into()).checked_next_multiple_of(self.0);
-        at - at % self.0..end.unwrap_or(ALL.end)
+        let start = at - at % self.0;
+        start..end.unwrap_or(ALL.end)
     }
 }
 
 /// The parts of a range that are in no hole.
 pub(super) fn without(range: &Range<u64>, mut holes: Vec<Range<u64>>) -> Vec<Range<u64>> {
     holes.sort_unstable_by_key(|hole| hole.start);
-    let (mut left, mut from) = (Vec::new(), range.start);
+
+    let mut left = Vec::new();
+    let mut from = range.start;
     for hole in holes {
         left.push(from..hole.start.min(range.end));
         from = from.max(hole.end);
     }
     left.push(from..range.end);
+
     left.retain(|range| !range.is_empty());
     left
 }

@@ -8,6 +8,8 @@
 //! | a release to the archive | the drop of the file's pages |
 //! | one that changes the kernel's size of a paged file | its [turn](super::turns) |
 //!
+//! `docs/internals/mount/page-cache.md` and `docs/internals/mount/file-size.md` give the reasons.
+//!
 //! # Invariants
 //!
 //! * A reply that waits holds no cluster lock, and no place in its file's queue that could keep a
@@ -56,6 +58,7 @@ impl Coherence {
         ttl: &mut ReplyTtl,
     ) -> Option<Delay> {
         tracked.turn.take_result(result, ttl);
+
         if let Some(Op::ReadPages { ino, handle, at, len, .. }) = tracked.turn.page_read() {
             return match self.turns.judge_page_read(|| kernel.now(), &mut tracked.turn, result) {
                 Verdict::Send => None,
@@ -85,6 +88,8 @@ impl Coherence {
         if is_ready && self.turns.take(|| kernel.now(), &mut tracked.turn).is_ok() {
             return None;
         }
+
+        // The request leaves its queue now, so that no page read waits with its reply.
         tracked.turn.keep(result);
         if let Role::Queued(ino) = tracked.role {
             delay.actions.extend(locked(&self.pages).dequeue(ino, id, None));
@@ -107,7 +112,7 @@ impl Coherence {
             (Role::Opens(None, _), Ok(Reply::Created(attr, _))) => {
                 // The name was taken. Its file has not counted as open, so no proof holds.
                 let mut pages = locked(&self.pages);
-                pages.has(attr.ino).then(|| pages.drop_range(attr.ino, ALL))
+                if pages.has(attr.ino) { Some(pages.drop_range(attr.ino, ALL)) } else { None }
             }
             (Role::Releases(ino), Ok(_)) => locked(&self.pages).drop_released(ino),
             (Role::Queued(ino), _) => {
@@ -129,13 +134,16 @@ impl Coherence {
         delay: Delay,
         perform: impl Fn(Action),
     ) -> Option<Op> {
-        delay.actions.into_iter().for_each(&perform);
+        for action in delay.actions {
+            perform(action);
+        }
         if delay.page_read.is_some() {
             self.turns.await_size(kernel, &mut tracked.turn).await;
             return delay.page_read;
         }
 
         self.metadata.await_resizes(kernel, delay.resizes).await;
+
         let page_drop = delay.page_drop;
         mutant!(OpenOvertakesDrop => let page_drop = match tracked.role {
             Role::Opens(..) => None,
@@ -156,7 +164,7 @@ impl Coherence {
         perform: &impl Fn(Action),
     ) -> Option<Op> {
         let turn = &mut tracked.turn;
-        let (ino, mut obstacle) = self.turns.take(|| kernel.now(), turn).err()?;
+        let Err((ino, mut obstacle)) = self.turns.take(|| kernel.now(), turn) else { return None };
         let mut is_fresh = !turn.is_first_attempt();
 
         // The kernel writes no page back before the reply to a truncation.
@@ -186,13 +194,18 @@ impl Coherence {
                 }
             }
 
-            let next = match turn.can_read_again() {
-                true => self.turns.check(kernel.now(), turn).map(|()| Some(turn.read_again(ino))),
-                false => self.turns.take(|| kernel.now(), turn).map(|()| None),
+            // Attributes that are to be read again are not sent, so their turn is not recorded.
+            let next = if turn.can_read_again() {
+                self.turns.check(kernel.now(), turn).map(|()| Some(turn.read_again(ino)))
+            } else {
+                self.turns.take(|| kernel.now(), turn).map(|()| None)
             };
             match next {
                 Ok(op) => return op,
-                Err((_, next)) => (obstacle, is_fresh) = (next, false),
+                Err((_, next_obstacle)) => {
+                    obstacle = next_obstacle;
+                    is_fresh = false;
+                }
             }
         }
     }

@@ -4,6 +4,8 @@
 //! host may have extended the file since, and would lose synced data. The request looks like an
 //! ftruncate(2) by the writing thread.
 //!
+//! See `docs/internals/mount/fuse-requests.md`.
+//!
 //! # Invariants
 //!
 //! * A real ftruncate(2) is executed.
@@ -61,6 +63,7 @@ pub(in crate::mount) fn write_handle(op: &Op) -> Option<Handle> {
     }
 }
 
+/// Whether a SETATTR sets the size, and nothing else but `clear_setid`.
 fn is_size_only(set: &SetAttr) -> bool {
     let SetAttr { size, clear_setid, .. } = *set;
     size.is_some() && *set == SetAttr { size, clear_setid, ..SetAttr::default() }

@@ -3,6 +3,8 @@
 //! The kernel refreshes a directory's expired attributes before it lists cached pages from the
 //! start. So no listing begins in those pages while that GETATTR has no reply.
 //!
+//! `docs/internals/mount/listings.md` describes the cache of listings.
+//!
 //! # Invariants
 //!
 //! * A late drop is recorded before its lock is released, and until its pages are gone.
@@ -53,13 +55,21 @@ impl LateDrops {
     /// Removes a held request. Returns whether there was one.
     pub(super) fn withdraw(&mut self, id: RequestId) -> bool {
         let at = self.held.iter().position(|(_, held, _)| *held == id);
-        at.map(|at| self.held.remove(at)).is_some()
+        let Some(at) = at else { return false };
+        self.held.remove(at);
+        true
     }
 
     /// Forgets the drops that are done. Returns the requests that have waited only for those.
     pub(super) fn end(&mut self) -> Vec<(RequestId, Request<Buffer>)> {
         self.drops.retain(|(_, is_done)| !is_done.load(Ordering::SeqCst));
-        let held = std::mem::take(&mut self.held).into_iter();
-        held.filter_map(|(ino, id, request)| Some((id, self.hold(ino, id, request)?))).collect()
+
+        let mut released = Vec::new();
+        for (ino, id, request) in std::mem::take(&mut self.held) {
+            if let Some(request) = self.hold(ino, id, request) {
+                released.push((id, request));
+            }
+        }
+        released
     }
 }

@@ -53,7 +53,8 @@ impl Linux {
             return None;
         }
 
-        let (probed, (sender, receiver)) = (Arc::clone(&self.probed), sync_channel(1));
+        let probed = Arc::clone(&self.probed);
+        let (sender, receiver) = sync_channel(1);
         self.pool.run(move || {
             let seen = read();
             locked(&probed).remove(&thread);
@@ -114,13 +115,16 @@ impl Kernel for Linux {
         if has_exited(thread) {
             return Observed::LeftCall;
         }
-        let observe = move || match is_in_unrelated_call(thread) {
-            true => Observed::LeftCall,
-            false => match sleep_state(thread) {
+
+        let observe = move || {
+            if is_in_unrelated_call(thread) {
+                return Observed::LeftCall;
+            }
+            match sleep_state(thread) {
                 Some('S') => Observed::Asleep,
                 Some('D') => Observed::Blocked,
                 Some(_) | None => Observed::Unknown,
-            },
+            }
         };
         self.probe(thread, observe).unwrap_or(Observed::Unknown)
     }

@@ -5,6 +5,8 @@
 //! entry keeps earning. `find` examines none before it has listed all, so a tree walk also gets a
 //! *trial*.
 //!
+//! See "Attributes" in `docs/internals/mount/listings.md`.
+//!
 //! # Invariants
 //!
 //! * These rules only save requests. Attributes are recorded and invalidated like any others.
@@ -36,6 +38,8 @@ struct Lister {
     /// The directory of its last request, and what the reply leaves out.
     dir: Ino,
     omit: Omit,
+    /// The entries that may still get attributes: those that lookups have earned, and those of a
+    /// walk that has earned none.
     credit: usize,
     trial: usize,
 }
@@ -48,14 +52,17 @@ impl Listers {
     /// Records a request for the entries from this position on. Returns what to leave out.
     pub(super) fn begin(&mut self, now: Instant, thread: u32, dir: Ino, from: u64) -> Omit {
         self.forget_idle(now);
-        let known = self.0.extract_if(.., |it| it.thread == thread).next();
-        let (credit, trial) = known.map_or((0, TRIAL_ENTRIES), |it| (it.credit, it.trial));
+        let known = self.0.extract_if(.., |lister| lister.thread == thread).next();
+        let credit = known.as_ref().map_or(0, |lister| lister.credit);
+        let trial = known.as_ref().map_or(TRIAL_ENTRIES, |lister| lister.trial);
+
         let omit = match (from, credit, trial) {
             (0, _, _) => Omit::Nothing,
             (_, 1.., _) => Omit::Unreadable,
             (_, 0, 1..) => Omit::UnlessWalking,
             (_, 0, 0) => Omit::All,
         };
+
         if self.0.len() == THREADS_MAX {
             self.0.remove(0);
         }
@@ -65,12 +72,15 @@ impl Listers {
 
     /// Records the entries of a reply.
     pub(super) fn list(&mut self, thread: u32, entries: &[u8], ttl: &ReplyTtl) {
-        let Some(lister) = self.0.iter_mut().rfind(|it| it.thread == thread) else { return };
+        let Some(lister) = self.0.iter_mut().rfind(|lister| lister.thread == thread) else {
+            return;
+        };
         let left = match lister.omit {
             Omit::Unreadable => &mut lister.credit,
             Omit::UnlessWalking => &mut lister.trial,
             Omit::Nothing | Omit::All => return,
         };
+
         let given = EntryReader::new(entries).with_attrs().count();
         // Without a TTL they save nothing: the lock is contended, or the records are full.
         let cost = match given {
@@ -96,6 +106,6 @@ impl Listers {
     }
 
     fn forget_idle(&mut self, now: Instant) {
-        self.0.retain(|it| now < it.seen_at.plus(IDLE));
+        self.0.retain(|lister| now < lister.seen_at.plus(IDLE));
     }
 }

@@ -14,6 +14,8 @@
 //!                a local change, an invalidation of the lock, or a lost lease
 //! ```
 //!
+//! See `docs/internals/mount/listings.md`.
+//!
 //! # Invariants
 //!
 //! * Only the *filler* completes a listing, once, and only if it has listed from the start. It is
@@ -101,13 +103,19 @@ impl Kept {
     /// Whether the kernel still has the entries' attributes, or programs do without them. It
     /// forgets a file's times when the file is read or written, so opens count against them.
     fn is_useful(&self, now: Instant, opens: &[u32], bare_listings: u32) -> bool {
-        let sum = || self.slots.iter().map(|at| opens[usize::from(*at)]).fold(0, u32::wrapping_add);
-        now < self.until
-            && (!self.is_bare || bare_listings >= BARE_LISTINGS_MIN)
-            && sum().wrapping_sub(self.opens) <= LISTING_COST
+        let has_expired = self.until <= now;
+        let lacks_needed_attributes = self.is_bare && bare_listings < BARE_LISTINGS_MIN;
+        if has_expired || lacks_needed_attributes {
+            return false;
+        }
+
+        let counts = self.slots.iter().map(|slot| opens[usize::from(*slot)]);
+        let opens_since_listed = counts.fold(0, u32::wrapping_add).wrapping_sub(self.opens);
+        opens_since_listed <= LISTING_COST
     }
 }
 
+/// The one handle that may complete a listing.
 #[derive(Debug, Clone, Copy)]
 struct Filler {
     handle: Handle,
@@ -134,6 +142,7 @@ enum Pages {
     Dropped,
 }
 
+/// A directory that is open, or was recently.
 #[derive(Debug, Default)]
 struct Dir {
     pages: Pages,
@@ -164,9 +173,35 @@ impl Dir {
         !self.is_busy()
     }
 
+    /// Records the empty reply that ends a handle's listing. Returns whether it may complete the
+    /// pages.
+    fn end_listing(&mut self, handle: Handle) -> bool {
+        let completes =
+            self.filler.is_some_and(|filler| filler.handle == handle && filler.has_begun);
+        mutant!(AnyHandleCompletes => let completes = true);
+        if !completes {
+            if let Some(open) = self.handles.get_mut(&handle) {
+                open.is_busy = false;
+            }
+            return false;
+        }
+
+        let is_bare = self.kept.as_ref().is_some_and(|kept| kept.is_bare);
+        self.bare_listings = if is_bare { self.bare_listings.saturating_add(1) } else { 0 };
+        self.filler = None;
+        self.was_complete = true;
+
+        // The other handles can now list the pages without a request.
+        for (other, open) in &mut self.handles {
+            open.is_behind = *other != handle;
+        }
+        true
+    }
+
     /// The pages may no longer be current. Returns whether an open handle could list them.
     fn outdate(&mut self) -> bool {
-        (self.filler, self.kept) = (None, None);
+        self.filler = None;
+        self.kept = None;
         mutant!(OpenListingKept => return false);
         self.was_complete && !self.handles.is_empty()
     }
@@ -186,11 +221,17 @@ pub(super) struct Listings {
 
 impl Default for Listings {
     fn default() -> Listings {
-        let (dirs, bare_readers, next_sweep, crash_state) = Default::default();
-        Listings { dirs, opens: vec![0; SLOTS as usize], bare_readers, next_sweep, crash_state }
+        Listings {
+            dirs: BTreeMap::new(),
+            opens: vec![0; SLOTS as usize],
+            bare_readers: BTreeMap::new(),
+            next_sweep: Instant::default(),
+            crash_state: CrashState::default(),
+        }
     }
 }
 
+/// The place in [`Listings::opens`] that counts the opens of this inode.
 fn slot(ino: Ino) -> u16 {
     (ino.0 / INODES_PER_SLOT % SLOTS) as u16
 }
@@ -212,7 +253,11 @@ impl Listings {
                 *count = count.wrapping_add(1);
             }
             // The next listing may be due to update the access time, which takes a request.
-            Op::Setattr { ino, .. } => _ = self.dirs.entry(ino).and_modify(|dir| dir.kept = None),
+            Op::Setattr { ino, .. } => {
+                if let Some(dir) = self.dirs.get_mut(&ino) {
+                    dir.kept = None;
+                }
+            }
             Op::Releasedir { ino, handle } => {
                 let closed = self.dirs.get_mut(&ino).and_then(|dir| dir.handles.remove(&handle));
                 if closed.is_some() {
@@ -223,7 +268,8 @@ impl Listings {
                 if let Some(dir) = self.dirs.get_mut(&ino)
                     && let Some(open) = dir.handles.get_mut(&handle)
                 {
-                    (open.is_busy, dir.pages) = (true, Pages::Possible);
+                    open.is_busy = true;
+                    dir.pages = Pages::Possible;
                     dir.filler.take_if(|filler| filler.handle != handle);
                     return Listing::Lists { dir: ino, handle, from };
                 }
@@ -247,7 +293,10 @@ impl Listings {
         if dir.pages != Pages::Possible || !dir.may_begin() || dir.is_useful(now, &self.opens) {
             return false;
         }
-        (dir.pages, dir.kept, dir.opened_at) = (Pages::Dropping(open), None, now);
+
+        dir.pages = Pages::Dropping(open);
+        dir.kept = None;
+        dir.opened_at = now;
         mutant!(ClosedListingKept => {
             dir.pages = Pages::Dropped;
             return false;
@@ -257,7 +306,8 @@ impl Listings {
 
     /// Records that the pages have been dropped for this open.
     pub(super) fn end_drop(&mut self, ino: Ino, open: RequestId) {
-        if let Some(dir) = self.dirs.get_mut(&ino).filter(|dir| dir.pages == Pages::Dropping(open))
+        if let Some(dir) = self.dirs.get_mut(&ino)
+            && dir.pages == Pages::Dropping(open)
         {
             dir.pages = Pages::Dropped;
         }
@@ -267,38 +317,46 @@ impl Listings {
     pub(super) fn open(&mut self, now: Instant, thread: u32, ino: Ino, handle: Handle) -> Caching {
         self.bare_readers.remove(&thread);
         if self.next_sweep <= now {
-            self.next_sweep = now.plus(SWEEP_INTERVAL);
-            let is_live = |dir: &Dir| {
-                now.since(dir.opened_at) < REOPEN_TIME
-                    || dir.kept.as_ref().is_some_and(|kept| now < kept.until)
-            };
-            self.dirs.retain(|_, dir| !dir.handles.is_empty() || is_live(dir));
-            self.bare_readers.retain(|_, ino| self.dirs.contains_key(ino));
+            self.sweep(now);
         }
+
         let is_full = self.dirs.len() >= DIRS_MAX && !self.dirs.contains_key(&ino);
         if is_full || matches!(InoKind::of(ino), InoKind::Views(_)) {
             return Caching::Bypass;
         }
+
         let dir = self.dirs.entry(ino).or_default();
         dir.opened_at = now;
         let is_useful = dir.is_useful(now, &self.opens);
-        let caching = match dir.kept.as_mut().filter(|_| is_useful) {
-            Some(kept) => {
+        let caching = match &mut dir.kept {
+            Some(kept) if is_useful => {
                 kept.lookups.get_or_insert(0);
                 if kept.is_bare && self.bare_readers.len() < BARE_READERS_MAX {
                     self.bare_readers.insert(thread, ino);
                 }
                 Caching::ReadThrough
             }
-            None if dir.pages == Pages::Dropped => Caching::DropAndReadThrough,
-            None => return Caching::Bypass,
+            _ if dir.pages == Pages::Dropped => Caching::DropAndReadThrough,
+            _ => return Caching::Bypass,
         };
+
         if !dir.is_busy() {
             dir.filler = Some(Filler { handle, has_begun: false });
         }
         dir.handles.insert(handle, Open::default());
         self.crash_state.set_listing(handle, Some(ino));
         caching
+    }
+
+    /// Forgets the closed directories that were not opened recently, unless their pages are kept.
+    fn sweep(&mut self, now: Instant) {
+        self.next_sweep = now.plus(SWEEP_INTERVAL);
+        self.dirs.retain(|_, dir| {
+            let is_recent = now.since(dir.opened_at) < REOPEN_TIME;
+            let is_kept = dir.kept.as_ref().is_some_and(|kept| now < kept.until);
+            !dir.handles.is_empty() || is_recent || is_kept
+        });
+        self.bare_readers.retain(|_, ino| self.dirs.contains_key(ino));
     }
 
     /// Records the entries of a reply, whose attributes expire after `ttl`. Returns false if it is
@@ -311,29 +369,29 @@ impl Listings {
         ttl: Duration,
     ) -> bool {
         let Some(dir) = self.dirs.get_mut(&ino) else { return !entries.is_empty() };
-        dir.handles.entry(handle).and_modify(|open| open.is_behind = false);
-        let filler = dir.filler.as_mut().filter(|filler| filler.handle == handle);
-        if entries.is_empty() {
-            let completes = filler.is_some_and(|it| it.has_begun);
-            mutant!(AnyHandleCompletes => let completes = true);
-            if completes {
-                let is_bare = dir.kept.as_ref().is_some_and(|kept| kept.is_bare);
-                dir.bare_listings = if is_bare { dir.bare_listings.saturating_add(1) } else { 0 };
-                (dir.filler, dir.was_complete) = (None, true);
-                dir.handles.iter_mut().for_each(|(other, open)| open.is_behind = *other != handle);
-                return true;
-            }
-            dir.handles.entry(handle).and_modify(|open| open.is_busy = false);
-            return false;
+        if let Some(open) = dir.handles.get_mut(&handle) {
+            open.is_behind = false;
         }
+        if entries.is_empty() {
+            return dir.end_listing(handle);
+        }
+
+        // Only the filler's entries count towards a kept listing.
+        let filler = dir.filler.as_mut().filter(|filler| filler.handle == handle);
         let Some(filler) = filler else { return true };
         if from == 0 {
             filler.has_begun = true;
-            let (until, slots) = (now.plus(ttl * 3 / 4), Vec::new());
-            dir.kept = Some(Kept { until, is_bare: false, slots, opens: 0, lookups: None });
+            let until = now.plus(ttl * 3 / 4);
+            dir.kept =
+                Some(Kept { until, is_bare: false, slots: Vec::new(), opens: 0, lookups: None });
         }
+
         let Some(kept) = &mut dir.kept else { return true };
-        for entry in EntryReader::new(entries).filter(|it| !matches!(it.name, b"." | b"..")) {
+        for entry in EntryReader::new(entries) {
+            if matches!(entry.name, b"." | b"..") {
+                continue;
+            }
+
             kept.is_bare |= entry.attr.is_none();
             let at = slot(entry.ino);
             if kept.slots.last() != Some(&at) && kept.slots.len() < SLOTS as usize {
@@ -350,17 +408,20 @@ impl Listings {
         let Some(dir) = self.dirs.get_mut(&ino) else { return false };
         let Some(Kept { lookups: Some(count), .. }) = &mut dir.kept else { return false };
         *count += 1;
-        *count >= LOOKUPS_MAX && {
-            dir.bare_listings = 0;
-            dir.outdate()
+        if *count < LOOKUPS_MAX {
+            return false;
         }
+
+        dir.bare_listings = 0;
+        dir.outdate()
     }
 
     /// Takes a thread's GETATTR as a lookup in the listing without attributes that it has open.
     /// Returns the directory if its pages are to be dropped.
     pub(super) fn stat(&mut self, thread: u32) -> Option<Ino> {
         let ino = *self.bare_readers.get(&thread)?;
-        (!self.dirs.get(&ino)?.handles.is_empty() && self.look_up(ino)).then_some(ino)
+        let is_open = !self.dirs.get(&ino)?.handles.is_empty();
+        if is_open && self.look_up(ino) { Some(ino) } else { None }
     }
 
     /// Records a local change of a directory's entries. Returns whether it is open and has pages.
@@ -377,9 +438,16 @@ impl Listings {
         }
     }
 
-    /// The same for all directories in a range.
+    /// Records that the pages of the directories in a range may no longer be current. Returns those
+    /// whose pages an open handle could list.
     pub(super) fn outdate(&mut self, range: impl RangeBounds<Ino>) -> Vec<Ino> {
-        self.dirs.range_mut(range).filter_map(|(ino, dir)| dir.outdate().then_some(*ino)).collect()
+        let mut reachable = Vec::new();
+        for (ino, dir) in self.dirs.range_mut(range) {
+            if dir.outdate() {
+                reachable.push(*ino);
+            }
+        }
+        reachable
     }
 
     pub(super) fn save(&self, records: &mut Vec<Record>) {

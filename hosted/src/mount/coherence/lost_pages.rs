@@ -5,6 +5,8 @@
 //! for clean. If it then read the page again, the program's memory would return to an older state.
 //! With an older index of its log, SQLite discards committed transactions.
 //!
+//! See "When a write-back finds no space" in `docs/internals/mount/page-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A lost page is not read into the page cache, through any handle: all mappings share it. So an
@@ -93,9 +95,11 @@ impl LostPages {
         }
     }
 
+    /// Merges all ranges into one, if there are too many.
     fn limit(&mut self) {
         if self.0.len() > RANGES_MAX
-            && let Some((first, last)) = self.0.first().zip(self.0.last())
+            && let Some(first) = self.0.first()
+            && let Some(last) = self.0.last()
         {
             self.0.insert(first.start..last.end);
         }

@@ -1,5 +1,10 @@
 //! Invalidation of cached directory entries, attributes and ACLs.
 //!
+//! The kernel uses an entry or attributes without a request until their TTL ends, and an ACL
+//! forever. Another host may change them only after this one has released their lock. So each
+//! reply is [recorded](super::records), and an invalidation *takes* the records of a lock and
+//! notifies the kernel of each. See `docs/internals/mount/metadata-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A reply with a TTL is recorded before an invalidation takes the records of its lock. A reply
@@ -114,6 +119,7 @@ impl Metadata {
         {
             *subject = Subject::Nested(outer);
         }
+
         match (&*subject, op) {
             (Subject::Getattr(ino), _) => state.records.on_getattr(*ino, thread),
             (Subject::Rename([one, other]), _) => {
@@ -133,6 +139,7 @@ impl Metadata {
             }
             (_, _) => {}
         }
+
         state.resizes.on_request(thread, op)
     }
 
@@ -163,13 +170,18 @@ impl Metadata {
         loop {
             let awaited = |call: &Call| locked(&self.0).resizes.awaited(kernel.now(), *call);
             for call in &calls {
-                let Some(seen) = awaited(call).filter(|seen| seen.is_answered()) else { continue };
+                let Some(seen) = awaited(call) else { continue };
+                if !seen.is_answered() {
+                    continue;
+                }
+
                 if let Observed::LeftCall | Observed::Asleep = kernel.observe(call.thread).await {
                     // It may sleep for a request that the mount has not read yet.
                     kernel.drain_requests().await;
                     locked(&self.0).resizes.on_left(*call, seen);
                 }
             }
+
             calls.retain(|call| awaited(call).is_some());
             if calls.is_empty() {
                 return;
@@ -192,8 +204,11 @@ impl Metadata {
         match subject {
             Subject::Rename(places) => {
                 write(&no_ttl);
-                let (now, mut state) = (kernel.now(), locked(&self.0));
-                places.iter().for_each(|place| state.records.end_rename(now, place));
+                let now = kernel.now();
+                let mut state = locked(&self.0);
+                for place in places {
+                    state.records.end_rename(now, place);
+                }
             }
             Subject::WriterClosed { ino, is_written } => {
                 write(&no_ttl);
@@ -206,6 +221,7 @@ impl Metadata {
                 locked(&self.0).barrier.on_written(*outer);
             }
             Subject::None => write(&no_ttl),
+            // The barrier could not observe this thread.
             _ if thread == 0 => write(&no_ttl),
             // It was made under no lock, so no invalidation would follow.
             _ if outcome.ttl.invalidations.is_none() => write(&outcome.ttl),
@@ -213,12 +229,16 @@ impl Metadata {
                 if !kernel.can_expire_entries() {
                     outcome.ttl.names = Duration::ZERO;
                 }
+
                 let mut state = locked(&self.0);
                 let ttl = state.record(kernel.now(), thread, subject, outcome);
                 let reply = state.barrier.last(thread);
                 drop(state);
+
                 write(&ttl);
-                reply.into_iter().for_each(|reply| locked(&self.0).barrier.on_written(reply));
+                if let Some(reply) = reply {
+                    locked(&self.0).barrier.on_written(reply);
+                }
             }
         }
     }
@@ -228,6 +248,7 @@ impl Metadata {
     pub(super) fn admit(&self, invalidation: Invalidation) -> bool {
         let expiring = &mut locked(&self.0).expiring;
         mutant!(InvalidationOvertakes if !invalidation.includes_entries => return true);
+
         let key = (invalidation.name, invalidation.includes_entries);
         let is_free = !expiring.contains_key(&key);
         let next = expiring.entry(key).or_default();
@@ -249,13 +270,17 @@ impl Metadata {
         let (mut taken, awaited) = {
             let mut state = locked(&self.0);
             state.last_invalidation = invalidation.number.max(state.last_invalidation);
-            (state.records.take(kernel.now(), &invalidation), state.barrier.under(&invalidation))
+            let taken = state.records.take(kernel.now(), &invalidation);
+            (taken, state.barrier.under(&invalidation))
         };
         mutant!(BarrierSkipped => let awaited = Vec::new());
+
         self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform).await;
         if !taken.entries.is_empty() {
             perform(Action::RepliesApplied(invalidation));
         }
+
+        // What a failed notification has left in the kernel ends only with its TTL.
         if notify(kernel, turns, taken).await.is_err() {
             let now = kernel.now();
             let expiry = locked(&self.0).records.last_expiry(now);
@@ -265,8 +290,8 @@ impl Metadata {
 
     /// Ends an invalidation. Returns the one that has waited for it, which is admitted.
     pub(super) fn finish(&self, finished: &Invalidation) -> Option<Invalidation> {
-        let (expiring, key) =
-            (&mut locked(&self.0).expiring, (finished.name, finished.includes_entries));
+        let expiring = &mut locked(&self.0).expiring;
+        let key = (finished.name, finished.includes_entries);
         let next = expiring.get_mut(&key).and_then(Option::take);
         if next.is_none() {
             expiring.remove(&key);
@@ -278,7 +303,9 @@ impl Metadata {
     /// have stopped with the host. Without a directory's attributes it uses no entry there either.
     pub(super) fn invalidate_all(&self, kernel: &impl Kernel, turns: &Turns) {
         let inodes = locked(&self.0).records.inodes();
-        inodes.into_iter().for_each(|ino| turns.invalidate_attributes(kernel, ino));
+        for ino in inodes {
+            turns.invalidate_attributes(kernel, ino);
+        }
     }
 
     /// Denies a TTL to replies that were made at an invalidation count below `number`.
@@ -341,9 +368,11 @@ impl Metadata {
         perform: &impl Fn(Action),
     ) {
         let mut retain = |awaited: &mut Vec<Awaited>| {
-            let (now, mut state) = (kernel.now(), locked(&self.0));
+            let now = kernel.now();
+            let mut state = locked(&self.0);
             awaited.retain(|reply| state.barrier.must_wait(now, lock, *reply, inodes));
         };
+
         let mut pause = POLL_MIN;
         loop {
             retain(&mut awaited);
@@ -356,12 +385,16 @@ impl Metadata {
             if awaited.is_empty() {
                 return;
             }
-            if pause < POLL_MAX && 2 * pause >= POLL_MAX {
+
+            let reaches_longest_pause = pause < POLL_MAX && 2 * pause >= POLL_MAX;
+            if reaches_longest_pause {
                 // A thread that spins on a cached path never blocks and sends no request. Expiring
                 // its entry early is harmless, and makes it send one.
                 for reply in &awaited {
                     let entry = locked(&self.0).barrier.entry(*reply);
-                    entry.into_iter().for_each(|entry| perform(Work::ExpireEntry(entry).into()));
+                    if let Some(entry) = entry {
+                        perform(Work::ExpireEntry(entry).into());
+                    }
                 }
             }
             kernel.sleep(pause).await;
@@ -377,23 +410,30 @@ impl State {
         now: Instant,
         thread: u32,
         subject: &Subject,
-        to: Outcome<'_>,
+        outcome: Outcome<'_>,
     ) -> ReplyTtl {
+        // The barrier has one record for each thread, and all unidentified ones would share it.
+        assert_ne!(thread, 0, "an unidentified thread gets no TTL");
+
         if self.next_sweep <= now {
             self.next_sweep = now.plus(SWEEP_INTERVAL);
             self.records.sweep(now);
             self.barrier.sweep(now);
         }
-        let mut ttl = to.ttl.delivered_at(self.last_invalidation);
-        mutant!(LateReplyKeepsTtl => ttl = to.ttl);
+
+        let mut ttl = outcome.ttl.delivered_at(self.last_invalidation);
+        mutant!(LateReplyKeepsTtl => ttl = outcome.ttl);
+
         let mut sent = Sent::default();
-        let attr = match (subject, to.result) {
+        let attr = match (subject, outcome.result) {
             (Subject::Listing(dir), Ok(Reply::Bytes)) => {
-                let entries = || EntryReader::new(to.listing).with_attrs();
+                let entries = || EntryReader::new(outcome.listing).with_attrs();
                 self.limit_ttls(&mut ttl, *dir, None, entries().count());
                 for entry in entries() {
                     self.records.add_entry(now, *dir, entry.name, ttl.names);
-                    entry.attr.iter().for_each(|attr| self.add_attr(now, attr, &ttl, &mut sent));
+                    if let Some(attr) = &entry.attr {
+                        self.add_attr(now, attr, &ttl, &mut sent);
+                    }
                 }
                 None
             }
@@ -401,32 +441,44 @@ impl State {
             (Subject::Lookup(_), Err(OpError::NotFound)) => None,
             (_, _) => return ReplyTtl::default(),
         };
+
+        let is_lookup = matches!(subject, Subject::Lookup(_));
         if let Subject::Lookup(place) | Subject::Create(place) = subject {
-            self.limit_ttls(&mut ttl, place.0, Some(&place.1), 1);
-            self.records.add_entry(now, place.0, &place.1, ttl.names);
-            let may_revalidate = matches!(subject, Subject::Lookup(_)) && attr.is_some();
-            sent.entry = (may_revalidate && !ttl.names.is_zero()).then(|| place.clone());
+            let (dir, name) = place;
+            self.limit_ttls(&mut ttl, *dir, Some(name), 1);
+            self.records.add_entry(now, *dir, name, ttl.names);
+
+            let may_revalidate = is_lookup && attr.is_some();
+            if may_revalidate && !ttl.names.is_zero() {
+                sent.entry = Some(place.clone());
+            }
         }
+
         if let Some(attr) = attr {
             self.add_attr(now, attr, &ttl, &mut sent);
+
             // After an invalidation, a LOOKUP reply can still create the inode again.
             let is_getattr = matches!(subject, Subject::Getattr(_));
-            let is_discardable =
-                is_getattr || matches!(subject, Subject::Lookup(_)) && ttl.for_attr(attr).is_zero();
-            let (ino, grant) = (attr.ino, ttl.grant);
+            let is_discardable = is_getattr || (is_lookup && ttl.for_attr(attr).is_zero());
+            let ino = attr.ino;
+            let grant = ttl.grant;
             let is_prompt = ttl.is_prompt && self.resizes.of(now, ino, thread).next().is_none();
             sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable, is_getattr });
         }
+
         if !sent.locks.is_empty() {
             self.barrier.add(now, thread, sent, ttl.names.max(ttl.attributes));
         }
         ttl
     }
 
+    /// Shortens the TTLs of a reply with `count` entries, if the records are full or a rename is in
+    /// flight. A listing has no `name`.
     fn limit_ttls(&self, ttl: &mut ReplyTtl, dir: Ino, name: Option<&[u8]>, count: usize) {
         ttl.names = self.records.limit_entry_ttl(count, ttl.names);
         if self.records.is_renaming(dir, name) {
-            (ttl.names, ttl.attributes) = (Duration::ZERO, Duration::ZERO);
+            ttl.names = Duration::ZERO;
+            ttl.attributes = Duration::ZERO;
         }
     }
 
@@ -439,6 +491,8 @@ impl State {
     }
 }
 
+/// Expires the entries, and then invalidates the inodes. Goes on after an error, and returns the
+/// first.
 async fn notify(
     kernel: &impl Kernel,
     turns: &Turns,
@@ -449,6 +503,7 @@ async fn notify(
         mutant!(EntriesNotExpired => continue);
         result = result.and(kernel.expire_entry(*dir, name).await.map(drop));
     }
+
     inodes.sort_unstable();
     inodes.dedup();
     for ino in inodes {

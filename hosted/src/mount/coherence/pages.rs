@@ -7,6 +7,11 @@
 //!   client: Invalidation --------> invalidation ----------------------> client: invalidated
 //! ```
 //!
+//! The kernel serves a cached page without a request, so it would go on serving one that a write
+//! has made stale. An *invalidation* drops a range of the pages of some files, one file at a time.
+//! An *attempt* is one thread's try at the current file. Each file has a *queue* of its page reads
+//! and writes that have no reply yet. See `docs/internals/mount/page-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A page that a program can reach is covered by its lock. Those of [closed](closed_files) files
@@ -105,6 +110,7 @@ pub(super) struct Attempt {
     pub(super) is_for_lock: bool,
 }
 
+/// An invalidation in progress.
 #[derive(Debug)]
 struct PageInvalidation {
     /// Processed from the last to the first.
@@ -122,6 +128,7 @@ struct PageInvalidation {
     forgets: bool,
 }
 
+/// What a request in a file's queue is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Act {
     /// A page read that may still wait for its lock.
@@ -150,6 +157,7 @@ struct Entry {
 }
 
 impl Entry {
+    /// Whether the later of the two requests must wait until the earlier has left the queue.
     fn excludes(&self, other: &Entry) -> bool {
         let differs = (self.act == Act::Writes) != (other.act == Act::Writes);
         let is_ordered = self.is_ordered || other.is_ordered;
@@ -185,10 +193,32 @@ struct File {
 }
 
 impl File {
-    /// The counters that include a handle with this access.
-    fn counts(&mut self, access: OpenAccess) -> impl Iterator<Item = &mut usize> {
-        let counts = [(&mut self.writing, access.writes()), (&mut self.storing, may_store(access))];
-        counts.into_iter().filter_map(|(count, belongs)| belongs.then_some(count))
+    /// Records an open handle, and counts it by its access.
+    fn add_handle(&mut self, handle: Handle, access: OpenAccess) {
+        self.handles.insert(handle, access);
+        if access.writes() {
+            self.writing += 1;
+        }
+        if may_store(access) {
+            self.storing += 1;
+        }
+    }
+
+    /// Returns the handle's access, if it was open.
+    fn remove_handle(&mut self, handle: Handle) -> Option<OpenAccess> {
+        let access = self.handles.remove(&handle)?;
+        self.paged.remove(&handle);
+
+        // The counts decide whether a handle is paged, and under which lock pages are read.
+        if access.writes() {
+            assert!(self.writing > 0, "each handle that writes is counted");
+            self.writing -= 1;
+        }
+        if may_store(access) {
+            assert!(self.storing > 0, "each handle that can store is counted");
+            self.storing -= 1;
+        }
+        Some(access)
     }
 
     /// Whether a program may reach its pages, now or without another request.
@@ -196,6 +226,7 @@ impl File {
         !self.handles.is_empty() || self.opening > 0
     }
 
+    /// Widens `padding` to include these bytes.
     fn pad(&mut self, zeros: Range<u64>) {
         if !zeros.is_empty() {
             let before = self.padding.take().unwrap_or(zeros.clone());
@@ -222,17 +253,16 @@ pub(super) struct Pages {
 
 impl Pages {
     pub(super) fn new(size: PageSize) -> Pages {
-        let (cached, files, invalidations, write_backs, unwritten, rereads) = Default::default();
         Pages {
             size,
-            cached,
-            files,
-            invalidations,
+            cached: CachedInodes::default(),
+            files: BTreeMap::new(),
+            invalidations: BTreeMap::new(),
             invalidations_begun: 0,
-            write_backs,
-            unwritten,
+            write_backs: BTreeMap::new(),
+            unwritten: BTreeSet::new(),
             uncovered_drop: None,
-            rereads,
+            rereads: Rereads::default(),
         }
     }
 
@@ -251,9 +281,9 @@ impl Pages {
         } else {
             most
         };
+
         file.is_bypassed = caching != Caching::ReadThrough;
-        file.handles.insert(handle, access);
-        file.counts(access).for_each(|count| *count += 1);
+        file.add_handle(handle, access);
         if caching == Caching::ReadThrough {
             file.paged.insert(handle);
             file.was_paged = true;
@@ -268,9 +298,7 @@ impl Pages {
     /// Records a close. Returns the handle's access.
     pub(super) fn close(&mut self, ino: Ino, handle: Handle) -> Option<OpenAccess> {
         let file = self.files.get_mut(&ino)?;
-        let access = file.handles.remove(&handle)?;
-        file.counts(access).for_each(|count| *count -= 1);
-        file.paged.remove(&handle);
+        let access = file.remove_handle(handle)?;
 
         if !access.writes() {
             self.cached.crash_state.set_reader(handle, None);
@@ -286,10 +314,12 @@ impl Pages {
 
     /// Records a request that may preallocate blocks for an open file.
     pub(super) fn note_write(&mut self, ino: Ino) {
-        self.files.entry(ino).and_modify(|file| file.is_written = true);
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.is_written = true;
+        }
     }
 
-    /// Whether such a request was made since the file was last not open.
+    /// Whether a request may have preallocated blocks since the file was last not open.
     pub(super) fn is_written(&self, ino: Ino) -> bool {
         self.files.get(&ino).is_some_and(|file| file.is_written)
     }
@@ -315,12 +345,15 @@ impl Pages {
             // The counts start again.
             rereads: _,
         } = self;
+
         cached.save(records);
         for (&ino, file) in files {
-            let user = |(&handle, &access)| Record::PageUser { ino, handle, access };
-            records.extend(file.handles.iter().map(user));
-            let lost = |Range { start, end }| Record::LostPages { ino, start, end };
-            records.extend(file.lost.ranges().map(lost));
+            for (&handle, &access) in &file.handles {
+                records.push(Record::PageUser { ino, handle, access });
+            }
+            for Range { start, end } in file.lost.ranges() {
+                records.push(Record::LostPages { ino, start, end });
+            }
         }
     }
 
@@ -348,7 +381,11 @@ impl Pages {
         mut request: Request<Buffer>,
     ) -> Vec<Action> {
         let has_pages = self.cached.has(ino);
-        let (size, file) = (self.size, self.file(ino));
+        let size = self.size;
+        let file = self.file(ino);
+
+        // A write affects only its own pages if it has an offset, the padding is known, and no
+        // cached page is from a paged handle.
         let drops_all = has_pages && file.was_paged;
         let (act, range) = match &mut request.op {
             Op::ReadPages { at, len, stores, .. } => {
@@ -367,15 +404,15 @@ impl Pages {
             Op::Clone(clone) => clone.ino == ino,
             _ => act == Act::Writes,
         };
-        let (is_ordered, held) = (file.storing > 0, Some(Box::new(request)));
+
         file.queue.push(Entry {
             id,
             act,
             appends,
-            is_ordered,
+            is_ordered: file.storing > 0,
             is_change,
             range: range.clone(),
-            held,
+            held: Some(Box::new(request)),
         });
 
         let mut next = self.advance(ino);
@@ -393,6 +430,7 @@ impl Pages {
             if invalidation.files.last() != Some(&ino) {
                 continue;
             }
+
             invalidation.is_undisturbed = false;
             if overlap(&invalidation.range, range) && !invalidation.is_due {
                 invalidation.is_due = true;
@@ -407,7 +445,8 @@ impl Pages {
     pub(super) fn restart_read(&mut self, ino: Ino, id: RequestId) -> (bool, Vec<Action>) {
         let queue = &mut self.file(ino).queue;
         let entry = queue.iter_mut().find(|entry| entry.id == id).expect("it has no reply yet");
-        let (stores, range) = (entry.is_ordered, entry.range.clone());
+        let stores = entry.is_ordered;
+        let range = entry.range.clone();
         entry.act = Act::AwaitsLock { stores };
         (stores, self.retry_around(ino, &range))
     }
@@ -417,8 +456,9 @@ impl Pages {
         mutant!(WriteKeepsPages => return None);
         let queue = &self.files.get(&ino)?.queue;
         let write = queue.iter().find(|entry| entry.id == id && entry.is_change)?;
+
         let has_pages = self.cached.has(ino) || queue.iter().any(|entry| entry.act != Act::Writes);
-        (has_pages && !write.is_ordered).then(|| write.range.clone())
+        if has_pages && !write.is_ordered { Some(write.range.clone()) } else { None }
     }
 
     /// Starts to drop pages of a file while others can be read.
@@ -429,7 +469,10 @@ impl Pages {
     /// Starts to drop the pages of a file whose data has gone offline, so that reads get what is
     /// staged later. Dirty pages stay, because their write-back would wait for that stage.
     pub(super) fn drop_released(&mut self, ino: Ino) -> Option<(InvalidationId, Action)> {
-        (self.cached.has(ino) && !self.cached.may_be_dirty(ino)).then(|| self.drop_range(ino, ALL))
+        if !self.cached.has(ino) || self.cached.may_be_dirty(ino) {
+            return None;
+        }
+        Some(self.drop_range(ino, ALL))
     }
 
     /// Whether an invalidation has not finished yet.
@@ -439,8 +482,9 @@ impl Pages {
 
     /// Drops a request that is held in its file's queue. Returns whether it was.
     pub(super) fn withdraw(&mut self, ino: Ino, id: RequestId) -> bool {
-        let mut queue = self.files.get_mut(&ino).into_iter().flat_map(|file| &mut file.queue);
-        queue.find(|entry| entry.id == id).and_then(|entry| entry.held.take()).is_some()
+        let Some(file) = self.files.get_mut(&ino) else { return false };
+        let Some(entry) = file.queue.iter_mut().find(|entry| entry.id == id) else { return false };
+        entry.held.take().is_some()
     }
 
     /// Whether a file may have cached pages.
@@ -474,7 +518,9 @@ impl Pages {
         id: RequestId,
         bytes: u32,
     ) {
-        if let Some(file) = self.files.get(&ino).filter(|it| it.is_bypassed && it.writing == 0)
+        if let Some(file) = self.files.get(&ino)
+            && file.is_bypassed
+            && file.writing == 0
             && let Some(Entry { act: Act::Reads, range, .. }) =
                 file.queue.iter().find(|entry| entry.id == id)
         {
@@ -496,6 +542,7 @@ impl Pages {
                 self.cached.add(ino, stores);
             }
         }
+
         let next = self.advance(ino);
         self.remove_if_unused(ino);
         next
@@ -519,7 +566,11 @@ impl Pages {
             // An open must not overtake the drop.
             self.uncover_closed(&mut files.clone());
         }
-        (!files.is_empty()).then(|| self.begin(files, ALL, None))
+
+        if files.is_empty() {
+            return None;
+        }
+        Some(self.begin(files, ALL, None))
     }
 
     /// Drops the pages that cannot be dirty, including those that are being read.
@@ -539,11 +590,14 @@ impl Pages {
     /// and its invalidations no longer keep pages from being read.
     pub(super) fn forget_client(&mut self, held: &[RequestId]) {
         for file in self.files.values_mut() {
-            let is_held = |entry: &&mut Entry| held.binary_search(&entry.id).is_ok();
-            for entry in file.queue.iter_mut().filter(is_held).filter(|at| at.act == Act::Reads) {
-                entry.act = Act::AwaitsLock { stores: file.storing > 0 };
+            for entry in &mut file.queue {
+                let is_held = held.binary_search(&entry.id).is_ok();
+                if is_held && entry.act == Act::Reads {
+                    entry.act = Act::AwaitsLock { stores: file.storing > 0 };
+                }
             }
         }
+
         for invalidation in self.invalidations.values_mut() {
             invalidation.then.take_if(|then| matches!(then, Action::Invalidated(_)));
         }
@@ -564,6 +618,7 @@ impl Pages {
             self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
+
         let may_be_dirty = self.cached.may_be_dirty(ino);
         let is_complete = *range == ALL && *awaits_reads;
         let is_for_lock = !matches!(then, None | Some(Action::Submit(..)));
@@ -572,6 +627,8 @@ impl Pages {
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
 
         *is_undisturbed &= file.queue.iter().all(|entry| entry.act == Act::Writes);
+
+        // A read that waits keeps its pages locked, so the attempt would hang at them.
         let waits = |entry: &&Entry| match entry.act {
             Act::AwaitsLock { .. } => {
                 mutant!(InvalidationAwaitsBlockedRead => return false);
@@ -601,14 +658,20 @@ impl Pages {
         self.rereads.forget(ino);
 
         let was_undisturbed = std::mem::replace(is_undisturbed, true);
-        if then.is_some() || *forgets && was_undisturbed && !self.cached.may_be_dirty(ino) {
+        let reads_were_blocked = then.is_some();
+        let may_forget = *forgets && was_undisturbed && !self.cached.may_be_dirty(ino);
+
+        // Otherwise a page may have been read meanwhile, so the file stays recorded.
+        if reads_were_blocked || may_forget {
             if *range == ALL {
                 self.cached.remove(ino);
                 self.unwritten.remove(&ino);
             }
             if let Some(file) = self.files.get_mut(&ino) {
-                file.padding.take_if(|at| range.start <= at.start && at.end <= range.end);
-                file.was_paged &= *range != ALL || !file.paged.is_empty();
+                file.padding.take_if(|zeros| range.start <= zeros.start && zeros.end <= range.end);
+                if *range == ALL && file.paged.is_empty() {
+                    file.was_paged = false;
+                }
             }
         }
         self.next_step(id)
@@ -625,8 +688,10 @@ impl Pages {
     }
 
     pub(super) fn end_write_back(&mut self, id: RequestId, has_succeeded: bool) {
-        let failed = self.write_backs.remove(&id).filter(|_| !has_succeeded);
-        self.unwritten.extend(failed.filter(|ino| self.cached.has(*ino)));
+        let Some(ino) = self.write_backs.remove(&id) else { return };
+        if !has_succeeded && self.cached.has(ino) {
+            self.unwritten.insert(ino);
+        }
     }
 
     /// Records the effect of a request on the lost pages of a file, if it is open.
@@ -636,7 +701,9 @@ impl Pages {
         replaced: Replaced,
         result: &Result<Reply, OpError>,
     ) {
-        self.files.entry(ino).and_modify(|file| file.lost.note(self.size, replaced, result));
+        if let Some(file) = self.files.get_mut(&ino) {
+            file.lost.note(self.size, replaced, result);
+        }
     }
 
     /// Whether any of these bytes of a file is in a lost page.
@@ -646,13 +713,17 @@ impl Pages {
 
     /// Whether stores through this handle may be among the file's lost pages.
     pub(super) fn may_have_lost_stores(&self, ino: Ino, handle: Handle) -> bool {
-        let file = self.files.get(&ino).filter(|file| file.lost.ranges().next().is_some());
-        file.and_then(|file| file.handles.get(&handle).copied()).is_some_and(may_store)
+        let Some(file) = self.files.get(&ino) else { return false };
+        let has_lost_pages = file.lost.ranges().next().is_some();
+        has_lost_pages && file.handles.get(&handle).is_some_and(|access| may_store(*access))
     }
 
     /// A writer has closed this file. Drops its pages if some differ from the volume.
     pub(super) fn drop_unwritten(&mut self, ino: Ino) -> Option<Action> {
-        self.unwritten.remove(&ino).then(|| self.begin(vec![ino], ALL, None))
+        if !self.unwritten.remove(&ino) {
+            return None;
+        }
+        Some(self.begin(vec![ino], ALL, None))
     }
 
     pub(super) fn is_writing_back(&self, id: RequestId) -> bool {
@@ -668,32 +739,47 @@ impl Pages {
     /// the file has no dirty pages. Its pages stay recorded, and are invalidated as soon as
     /// possible.
     pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
-        let invalidations = self.invalidations.iter_mut();
-        let mut invalidations =
-            invalidations.filter(|(_, at)| matches!(at.then, Some(Action::Invalidated(_))));
-        let found = invalidations.find(|(_, at)| at.files.last() == Some(&ino));
-        let Some((&id, invalidation)) = found.filter(|_| !self.cached.may_be_dirty(ino)) else {
+        let blocked = self.invalidations.iter_mut().find(|(_, invalidation)| {
+            let is_for_client = matches!(invalidation.then, Some(Action::Invalidated(_)));
+            is_for_client && invalidation.files.last() == Some(&ino)
+        });
+        let Some((&id, invalidation)) = blocked else { return Vec::new() };
+        if self.cached.may_be_dirty(ino) {
             return Vec::new();
-        };
+        }
+
         invalidation.files.pop();
-        self.next_step(id).into_iter().chain([self.begin(vec![ino], ALL, None)]).collect()
+        let mut actions = Vec::from_iter(self.next_step(id));
+        actions.push(self.begin(vec![ino], ALL, None));
+        actions
     }
 
     /// The next step after an invalidation has finished a file.
     fn next_step(&mut self, id: InvalidationId) -> Option<Action> {
-        match self.invalidations.get(&id)?.files.is_empty() {
-            true => self.invalidations.remove(&id)?.then,
-            false => Some(Work::InvalidatePages(id).into()),
+        if self.invalidations.get(&id)?.files.is_empty() {
+            self.invalidations.remove(&id)?.then
+        } else {
+            Some(Work::InvalidatePages(id).into())
         }
     }
 
+    /// Records an invalidation that `then` waits for. Returns the task of its first attempt.
     fn begin(&mut self, files: Vec<Ino>, range: Range<u64>, then: Option<Action>) -> Action {
+        // Only the end of a file ends an invalidation, so `then` would wait forever.
+        assert!(!files.is_empty(), "an invalidation has a file");
+
         self.invalidations_begun += 1;
         let id = InvalidationId(self.invalidations_begun);
         let awaits_reads = then.is_some();
-        let (is_due, is_undisturbed, forgets) = (true, true, false);
-        let invalidation =
-            PageInvalidation { files, range, then, awaits_reads, is_due, is_undisturbed, forgets };
+        let invalidation = PageInvalidation {
+            files,
+            range,
+            then,
+            awaits_reads,
+            is_due: true,
+            is_undisturbed: true,
+            forgets: false,
+        };
         self.invalidations.insert(id, invalidation);
         Work::InvalidatePages(id).into()
     }
@@ -702,7 +788,9 @@ impl Pages {
     fn begin_forgetting(&mut self, files: Vec<Ino>, range: Range<u64>) -> (InvalidationId, Action) {
         let action = self.begin(files, range, None);
         let mut newest = self.invalidations.last_entry().expect("it has just begun");
-        (newest.get_mut().awaits_reads, newest.get_mut().forgets) = (true, true);
+        let invalidation = newest.get_mut();
+        invalidation.awaits_reads = true;
+        invalidation.forgets = true;
         (*newest.key(), action)
     }
 
@@ -714,7 +802,11 @@ impl Pages {
             if queue[at].held.is_none() {
                 continue;
             }
-            queue[at].is_ordered |= queue[at].act == Act::Writes && self.cached.may_be_dirty(ino);
+
+            // Pages can still be dirty after the last handle that can store is closed.
+            if queue[at].act == Act::Writes && self.cached.may_be_dirty(ino) {
+                queue[at].is_ordered = true;
+            }
             if queue[..at].iter().any(|other| other.excludes(&queue[at])) {
                 continue;
             }
@@ -729,10 +821,12 @@ impl Pages {
                 next.extend(then);
             }
         }
+
         self.file(ino).queue = queue;
         next
     }
 
+    /// The record of a file, which is created if there is none.
     fn file(&mut self, ino: Ino) -> &mut File {
         self.files.entry(ino).or_insert_with(|| File {
             padding: self.cached.has(ino).then_some(ALL),

@@ -2,6 +2,8 @@
 //!
 //! The choice only decides speed: [`turns`](super::turns) keeps paged reads right if the file
 //! changes after all. So wrong clocks and writers on other hosts do no harm.
+//!
+//! See "What uses the page cache" in `docs/internals/mount/page-cache.md`.
 
 use super::Tracked;
 use crate::fuse::Caching;
@@ -47,9 +49,10 @@ impl PagePolicy {
         let is_at_rest = self.caches_resting_files
             && ttl.is_prompt
             && ttl.file_state.is_some_and(|file| suits(open, &file));
-        match is_stable || is_at_rest || self.caches_mutable_files {
-            true => Caching::ReadThrough,
-            false => Caching::Bypass,
+        if is_stable || is_at_rest || self.caches_mutable_files {
+            Caching::ReadThrough
+        } else {
+            Caching::Bypass
         }
     }
 }
@@ -58,7 +61,8 @@ impl PagePolicy {
 fn suits(open: &Tracked, file: &FileState) -> bool {
     // The mount cannot observe the threads of another pid namespace, so each change would wait.
     let is_observable = open.thread != 0;
-    file.mtime.sec.abs_diff(open.time.sec) > REST_SECONDS
+    let is_at_rest = file.mtime.sec.abs_diff(open.time.sec) > REST_SECONDS;
+    is_at_rest
         && is_observable
         && !open.is_direct
         && !open.turn.finds_restless_file()

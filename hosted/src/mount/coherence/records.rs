@@ -1,5 +1,9 @@
 //! Records of the entries, attributes and ACLs that the kernel may have cached, by lock group.
 //!
+//! A notification names one entry or one inode, and the kernel does not tell what it has cached. So
+//! the mount remembers what its replies have allowed. Inodes are kept in bitmaps, in *words* of
+//! [`WORD`] consecutive numbers. See `docs/internals/mount/metadata-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A record stays until an invalidation that covers its inode takes it, or its TTL has expired.
@@ -133,7 +137,8 @@ impl Records {
             self.note_ttl(now, ttl);
             let cached = self.locks.entry(LockName::inode(ino)).or_default();
             let (bits, last) = cached.attributes.entry(ino.0 / WORD).or_insert((0, now));
-            (*bits, *last) = (*bits | bit(ino), expiry(now, ttl).max(*last));
+            *bits |= bit(ino);
+            *last = expiry(now, ttl).max(*last);
         }
     }
 
@@ -142,10 +147,13 @@ impl Records {
         mutant!(AclNotRecorded => return);
         let acls = self.acls.entry(LockName::inode(ino)).or_default();
         let bits = acls.words.entry(ino.0 / WORD).or_default();
-        if *bits & bit(ino) == 0 {
-            acls.sole_requester = (thread != 0).then_some((ino, thread));
+
+        let is_first_request = *bits & bit(ino) == 0;
+        if is_first_request {
+            acls.sole_requester = if thread == 0 { None } else { Some((ino, thread)) };
         }
-        acls.sole_requester.take_if(|sole| sole.0 == ino && sole.1 != thread);
+        acls.sole_requester
+            .take_if(|(requested, requester)| *requested == ino && *requester != thread);
         *bits |= bit(ino);
     }
 
@@ -154,8 +162,9 @@ impl Records {
     pub(super) fn on_getattr(&mut self, ino: Ino, thread: u32) {
         if let Some(acls) = self.acls.get_mut(&LockName::inode(ino))
             && acls.sole_requester.take_if(|sole| *sole == (ino, thread)).is_some()
+            && let Some(bits) = acls.words.get_mut(&(ino.0 / WORD))
         {
-            acls.words.entry(ino.0 / WORD).and_modify(|bits| *bits &= !bit(ino));
+            *bits &= !bit(ino);
         }
     }
 
@@ -166,7 +175,9 @@ impl Records {
     }
 
     pub(super) fn has_entry(&self, place: &EntryKey) -> bool {
-        self.locks.get(&LockName::inode(place.0)).is_some_and(|at| at.entries.contains_key(place))
+        self.locks
+            .get(&LockName::inode(place.0))
+            .is_some_and(|cached| cached.entries.contains_key(place))
     }
 
     /// All inodes with attributes or ACLs.
@@ -184,22 +195,29 @@ impl Records {
         *self.renaming.entry(to.clone()).or_default() += 1;
     }
 
+    /// A rename to this name has its reply. The last one to end gives a moved entry its expiry.
     pub(super) fn end_rename(&mut self, now: Instant, to: &EntryKey) {
         if let Some(count @ 2..) = self.renaming.get_mut(to) {
             *count -= 1;
             return;
         }
         self.renaming.remove(to);
+
+        // The TTL that the entry has brought along is not known, so the longest is assumed.
         let last = self.last_expiry(now);
         let cached = self.locks.get_mut(&LockName::inode(to.0));
-        if let Some(expiry @ Expiry::AfterRename) = cached.and_then(|at| at.entries.get_mut(to)) {
+        if let Some(expiry @ Expiry::AfterRename) =
+            cached.and_then(|cached| cached.entries.get_mut(to))
+        {
             *expiry = Expiry::At(last);
         }
     }
 
     /// Whether this name is being renamed; without a name, whether any in the directory is.
     pub(super) fn is_renaming(&self, dir: Ino, name: Option<&[u8]>) -> bool {
-        self.renaming.keys().any(|at| at.0 == dir && name.is_none_or(|name| *at.1 == *name))
+        self.renaming.keys().any(|(renamed_dir, renamed)| {
+            *renamed_dir == dir && name.is_none_or(|name| **renamed == *name)
+        })
     }
 
     /// Removes and returns what an invalidation covers. The first invalidation of a revoke covers
@@ -207,6 +225,7 @@ impl Records {
     pub(super) fn take(&mut self, now: Instant, invalidation: &Invalidation) -> Taken {
         let group = invalidation.name.widened();
         let mut taken = Taken { entries: Vec::new(), inodes: Vec::new() };
+
         // Moves the covered inodes of a word to `taken`, and returns whether any are left.
         let mut take_word = |word: u64, bits: &mut u64| {
             for ino in inodes(word, *bits).filter(|ino| invalidation.covers(*ino)) {
@@ -215,20 +234,27 @@ impl Records {
             }
             *bits != 0
         };
+
         if let Some(cached) = self.locks.get_mut(&group) {
             cached
                 .attributes
                 .retain(|word, (bits, expiry)| *expiry > now && take_word(*word, bits));
             if invalidation.includes_entries {
                 let before = cached.entries.len();
-                let entries =
+                let covered =
                     cached.entries.extract_if(.., |(dir, _), _| invalidation.covers(*dir));
-                let entries = entries.filter(|(_, expiry)| *expiry > Expiry::At(now));
-                taken.entries.extend(entries.map(|(place, _)| place));
+                for (place, expiry) in covered {
+                    if expiry > Expiry::At(now) {
+                        taken.entries.push(place);
+                    }
+                }
                 self.entry_count -= before - cached.entries.len();
             }
         }
-        if let Some(acls) = self.acls.get_mut(&group).filter(|_| !invalidation.includes_entries) {
+
+        if !invalidation.includes_entries
+            && let Some(acls) = self.acls.get_mut(&group)
+        {
             acls.words.retain(|word, bits| take_word(*word, bits));
             acls.sole_requester.take_if(|(ino, _)| invalidation.covers(*ino));
             if acls.words.is_empty() {
@@ -242,24 +268,32 @@ impl Records {
         let Records { locks, acls, longest_ttl, expires_by, entry_count: _, renaming: _ } = self;
         let ttl_ns = longest_ttl.as_nanos() as u64;
         records.push(Record::LongestTtl { ttl_ns, expires_by: *expires_by });
+
         for Cached { entries, attributes } in locks.values() {
             for ((dir, name), expiry) in entries {
-                let expiry = if let Expiry::At(at) = expiry { *at } else { self.last_expiry(now) };
+                let expiry = match expiry {
+                    Expiry::At(at) => *at,
+                    Expiry::AfterRename => self.last_expiry(now),
+                };
                 records.push(Record::Entry { dir: *dir, expiry, name: name.clone() });
             }
             for (word, &(bits, expiry)) in attributes {
                 records.push(Record::Attributes { first: Ino(word * WORD), bits, expiry });
             }
         }
-        for (word, &bits) in acls.values().flat_map(|Acls { words, sole_requester: _ }| words) {
-            records.push(Record::Acls { first: Ino(word * WORD), bits });
+
+        for Acls { words, sole_requester: _ } in acls.values() {
+            for (word, &bits) in words {
+                records.push(Record::Acls { first: Ino(word * WORD), bits });
+            }
         }
     }
 
     pub(super) fn restore(&mut self, record: &Record) {
         match *record {
             Record::LongestTtl { ttl_ns, expires_by } => {
-                (self.longest_ttl, self.expires_by) = (Duration::from_nanos(ttl_ns), expires_by);
+                self.longest_ttl = Duration::from_nanos(ttl_ns);
+                self.expires_by = expires_by;
             }
             Record::Entry { dir, expiry, ref name } => {
                 self.insert_entry((dir, name.clone()), Expiry::At(expiry));
@@ -276,6 +310,7 @@ impl Records {
         }
     }
 
+    /// Records an entry. One that is recorded already keeps the later expiry.
     fn insert_entry(&mut self, place: EntryKey, expiry: Expiry) {
         let entries = &mut self.locks.entry(LockName::inode(place.0)).or_default().entries;
         let before = entries.len();
@@ -290,10 +325,12 @@ fn expiry(now: Instant, ttl: Duration) -> Instant {
     now.plus(ttl.max(REPLY_DELAY_MAX) + REPLY_DELAY_MAX)
 }
 
+/// An inode's bit in its word.
 pub(super) fn bit(ino: Ino) -> u64 {
     1 << (ino.0 % WORD)
 }
 
+/// The inodes whose bits are set in the word with this index.
 pub(super) fn inodes(word: u64, bits: u64) -> impl Iterator<Item = Ino> {
     (0..WORD).map(move |at| Ino(word * WORD + at)).filter(move |ino| bits & bit(*ino) != 0)
 }

@@ -3,6 +3,8 @@
 //! Linux drops a file's pages at each `mmap` of a descriptor that bypasses the page cache, and does
 //! not tell the mount.
 //!
+//! `docs/internals/mount/page-cache.md` says which descriptors bypass it.
+//!
 //! # Invariants
 //!
 //! * `files` has at most [`FILES_MAX`] entries, and each has at most [`RANGES_MAX`] ranges.
@@ -40,8 +42,10 @@ impl Reads {
     fn add(&mut self, read: Range<u64>) {
         self.total_bytes += read.end - read.start;
         self.end = self.end.max(read.end);
+
         let mut merged = read.clone();
-        for old in self.ranges.extract_if(.., |it| it.start <= read.end && read.start <= it.end) {
+        let touches = |old: &mut Range<u64>| old.start <= read.end && read.start <= old.end;
+        for old in self.ranges.extract_if(.., touches) {
             self.matched_bytes += old.end.min(read.end) - old.start.max(read.start);
             merged = merged.start.min(old.start)..merged.end.max(old.end);
         }
@@ -67,6 +71,7 @@ impl Rereads {
         if self.files.len() == FILES_MAX && !self.files.contains_key(&ino) {
             self.halve(now);
         }
+
         let reads = self.files.entry(ino).or_default();
         if reads.expires_at <= now {
             *reads = Reads::default();
@@ -78,8 +83,8 @@ impl Rereads {
     /// Forgets the less important half of the files, so that a tree walk rarely pays for a sort.
     fn halve(&mut self, now: Instant) {
         let mut files = Vec::from_iter(std::mem::take(&mut self.files));
-        files.sort_by_key(|(_, it)| {
-            Reverse((now < it.expires_at, it.repeated_bytes(), it.total_bytes))
+        files.sort_by_key(|(_, reads)| {
+            Reverse((now < reads.expires_at, reads.repeated_bytes(), reads.total_bytes))
         });
         self.files = files.into_iter().take(FILES_MAX / 2).collect();
     }
@@ -92,11 +97,15 @@ impl Rereads {
     /// The files whose pages were read more than twice on average, with the bytes of the
     /// repetitions, the most first.
     pub(super) fn report(&self, now: Instant) -> Vec<(Ino, u64)> {
-        let mut files = Vec::from_iter(self.files.iter().filter_map(|(ino, reads)| {
+        let mut files = Vec::new();
+        for (ino, reads) in &self.files {
             let bytes = reads.repeated_bytes();
             let is_costly = bytes >= REPORTED_BYTES_MIN && bytes > reads.total_bytes / 2;
-            (is_costly && now < reads.expires_at).then_some((*ino, bytes))
-        }));
+            if is_costly && now < reads.expires_at {
+                files.push((*ino, bytes));
+            }
+        }
+
         files.sort_by_key(|(_, bytes)| Reverse(*bytes));
         files
     }

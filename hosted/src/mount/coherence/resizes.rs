@@ -5,6 +5,8 @@
 //! file, so a call that asks for the attributes meanwhile would go on with those from before that
 //! change. Every kernel checks permissions by them, and some report no larger size than theirs.
 //!
+//! See "Attributes beside a truncation" in `docs/internals/mount/metadata-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A record begins with the read of the file's capabilities, which the kernel sends first, or
@@ -83,8 +85,10 @@ impl Resizes {
                 return None;
             }
         };
+
         let progress = Progress { is_announced, answered: None };
         let serial = match self.threads.get_mut(&thread) {
+            // The call that has read the capabilities goes on to resize the file.
             Some(last) if last.ino == ino && last.progress.is_announced && !is_announced => {
                 last.progress = progress;
                 last.serial
@@ -102,7 +106,8 @@ impl Resizes {
     /// The reply to a step has been written. The thread may have sent its next request already.
     pub(super) fn on_written(&mut self, now: Instant, Step { call, is_announcement }: Step) {
         if let Some(resize) = self.threads.get_mut(&call.thread)
-            && (resize.serial, resize.progress.is_announced) == (call.serial, is_announcement)
+            && resize.serial == call.serial
+            && resize.progress.is_announced == is_announcement
         {
             resize.progress.answered = Some(now);
         }
@@ -119,15 +124,19 @@ impl Resizes {
 
     /// The progress of a call, if a reply must still wait for it.
     pub(super) fn awaited(&mut self, now: Instant, call: Call) -> Option<Progress> {
-        let resize = self.threads.get_mut(&call.thread).filter(|it| it.serial == call.serial)?;
+        let resize = self.threads.get_mut(&call.thread)?;
+        if resize.serial != call.serial {
+            return None;
+        }
+
         let deadline = *resize.deadline.get_or_insert(now.plus(REPLY_DELAY_MAX));
-        (now < deadline && !resize.has_ended(now)).then_some(resize.progress)
+        if now < deadline && !resize.has_ended(now) { Some(resize.progress) } else { None }
     }
 
     /// The thread was seen outside any request. That ends its call, unless the call has advanced
     /// from `seen` meanwhile.
     pub(super) fn on_left(&mut self, call: Call, seen: Progress) {
-        let is_same = |it: &Resize| it.serial == call.serial && it.progress == seen;
+        let is_same = |resize: &Resize| resize.serial == call.serial && resize.progress == seen;
         if self.threads.get(&call.thread).is_some_and(is_same) {
             self.threads.remove(&call.thread);
         }

@@ -82,6 +82,7 @@ struct Table {
 }
 
 impl Table {
+    /// Gives an event its place in the order.
     fn tick(&mut self) -> Tick {
         self.tick.0 += 1;
         self.tick
@@ -121,6 +122,8 @@ impl Table {
 
         let tick = self.tick;
         let own = (thread, Ino(0))..=(thread, Ino(u64::MAX));
+
+        // A page read does not end a `read`, so its thread stays in the index.
         let entries = self.threads.extract_if(own, |(_, ino)| {
             if let Some(file) = self.files.get_mut(ino) {
                 file.on_request(thread, is_page_read, tick);
@@ -159,7 +162,9 @@ impl Turns {
     /// Records a request, in the order in which the kernel sent them.
     pub(super) fn begin(&self, id: RequestId, request: &Request<Buffer>, details: Details) -> Turn {
         let table = &mut *locked(&self.table);
-        let (thread, user, arrived) = (request.caller.pid, request.caller.uid, table.tick());
+        let thread = request.caller.pid;
+        let user = request.caller.uid;
+        let arrived = table.tick();
         let mut turn = Turn::new(Call { id, thread, user, arrived }, &request.op, details);
         table.on_request(thread, &request.op);
 
@@ -169,9 +174,13 @@ impl Turns {
                 turn.finds_restless_file = table.files.get(ino).is_some_and(PagedFile::is_restless);
             }
             (Op::Getattr { ino }, _) => {
-                if let Some((file, handle)) = table.files.get_mut(ino).zip(details.file) {
+                if let Some(file) = table.files.get_mut(ino)
+                    && let Some(handle) = details.file
+                {
                     turn.announces_read = file.announce(id, handle);
-                    turn.recorded_in = turn.announces_read.then_some(*ino);
+                    if turn.announces_read {
+                        turn.recorded_in = Some(*ino);
+                    }
                 }
             }
             (_, Kind::Truncation(ino) | Kind::Allocation { ino, .. }) => {
@@ -194,6 +203,7 @@ impl Turns {
     ) -> Result<Request<Buffer>, Box<Action>> {
         let table = &mut *locked(&self.table);
         let thread = request.caller.pid;
+
         // A permission check reads the ACL after the attributes.
         let is_check = matches!(request.op, Op::Getxattr { .. });
         let misinformed = if is_check { None } else { table.misinformed.remove(&thread) };
@@ -266,7 +276,8 @@ impl Turns {
         file.check(moment, turn, told).map_err(|obstacle| (told.ino, obstacle))
     }
 
-    /// As [`check`](Self::check), and records the reply if it has its turn. It must follow at once.
+    /// Records a reply if it has its turn, and it must then follow at once. If not, returns its
+    /// file and what it waits for.
     pub(super) fn take(
         &self,
         now: impl FnOnce() -> Instant,
@@ -281,11 +292,14 @@ impl Turns {
         let missed = file.admit(moment, turn, told);
         turn.forbids_ttl = file.is_restless();
         mutant!(RestlessFileKeepsTtl => turn.forbids_ttl = false);
+
         if file.knows(thread) {
             turn.recorded_in = Some(told.ino);
             table.index(thread, told.ino);
         }
-        if let Some(missed) = missed.filter(|_| thread != 0) {
+        if let Some(missed) = missed
+            && thread != 0
+        {
             table.misinformed.insert(thread, (told.ino, missed));
         }
         Ok(())
@@ -308,11 +322,16 @@ impl Turns {
             return Vec::new();
         }
 
-        let attrs = EntryReader::new(listing).with_attrs().filter_map(|entry| entry.attr);
-        let changed = attrs.filter(|attr| {
-            files.get_mut(&attr.ino).is_some_and(|file| !file.admit_listed(attr.size))
-        });
-        changed.map(|attr| attr.ino).collect()
+        let mut changed = Vec::new();
+        for entry in EntryReader::new(listing).with_attrs() {
+            if let Some(attr) = entry.attr
+                && let Some(file) = files.get_mut(&attr.ino)
+                && !file.admit_listed(attr.size)
+            {
+                changed.push(attr.ino);
+            }
+        }
+        changed
     }
 
     /// Records that all pages of a file are about to be dropped. Returns a mark for
@@ -324,14 +343,15 @@ impl Turns {
         Some(tick)
     }
 
-    /// Records that they are gone.
+    /// Records that the pages of the drop that has `begun` then are gone.
     pub(super) fn end_drop(&self, now: Instant, ino: Ino, begun: Tick) {
         if let Some((file, moment)) = locked(&self.table).file(ino, || now) {
             file.end_drop(moment, begun);
         }
     }
 
-    /// Goes on as if they were, because dirty pages wait for the very reply that waits for them.
+    /// Goes on as if a file's pages were dropped, because dirty pages wait for the very reply that
+    /// waits for them.
     pub(super) fn give_up_drop(&self, now: Instant, ino: Ino) {
         if let Some(begun) = self.begin_drop(ino) {
             self.end_drop(now, ino, begun);
@@ -361,17 +381,22 @@ impl Turns {
 
     /// The locks are lost, so the pages from before a restart need not fit the next attributes.
     pub(super) fn lose_locks(&self) {
-        locked(&self.table).files.values_mut().for_each(PagedFile::distrust_inherited);
+        for file in locked(&self.table).files.values_mut() {
+            file.distrust_inherited();
+        }
     }
 
     /// Whether a thread may still change the size of a file, or hold a page that was dropped.
     pub(super) fn awaits_threads(&self, now: Instant) -> bool {
         let table = &mut *locked(&self.table);
         let moment = Moment { now, tick: table.tick() };
-        table.files.values_mut().any(|file| {
+        for file in table.files.values_mut() {
             file.expire(moment);
-            file.awaits_threads()
-        })
+            if file.awaits_threads() {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -1,4 +1,12 @@
 //! The set of files of which the kernel may have pages, by covering lock.
+//!
+//! A revoke must find every file with pages under its lock, also those that are closed. So each
+//! file takes only a few bits.
+//!
+//! # Invariants
+//!
+//! * `writable` and `uncovered` are subsets of `cached`.
+//! * `uncovered_count` is the number of bits in all `uncovered` words.
 
 use crate::mount::coherence::records::{WORD, bit, inodes};
 use crate::mount::continuity::{CrashState, Record};
@@ -44,7 +52,10 @@ impl CachedInodes {
         bits.cached &= !bit(ino);
         bits.writable &= !bit(ino);
         self.crash_state.set_pages(ino.0 / WORD, bits.cached, bits.writable);
+
         if bits.cached == 0 {
+            // Otherwise dirty or stale pages would be forgotten with the word.
+            assert_eq!(bits.writable | bits.uncovered, 0, "only files with pages have marks");
             self.words.remove(&(ino.0 / WORD));
         }
     }
@@ -53,9 +64,10 @@ impl CachedInodes {
     pub(super) fn set_covered(&mut self, ino: Ino, is_covered: bool) {
         let Some(bits) = self.words.get_mut(&(ino.0 / WORD)) else { return };
         self.uncovered_count -= bits.uncovered.count_ones() as usize;
-        match is_covered {
-            true => bits.uncovered &= !bit(ino),
-            false => bits.uncovered |= bits.cached & bit(ino),
+        if is_covered {
+            bits.uncovered &= !bit(ino);
+        } else {
+            bits.uncovered |= bits.cached & bit(ino);
         }
         self.uncovered_count += bits.uncovered.count_ones() as usize;
     }
@@ -81,7 +93,10 @@ impl CachedInodes {
     }
 
     pub(super) fn restore(&mut self, first: Ino, cached: u64, writable: u64) {
-        inodes(first.0 / WORD, cached).for_each(|ino| self.add(ino, writable & bit(ino) != 0));
+        for ino in inodes(first.0 / WORD, cached) {
+            let is_writable = writable & bit(ino) != 0;
+            self.add(ino, is_writable);
+        }
     }
 
     pub(super) fn has(&self, ino: Ino) -> bool {
@@ -110,7 +125,8 @@ impl CachedInodes {
 
     /// All files, with or without those whose pages may be dirty.
     pub(super) fn all(&self, with_dirty: bool) -> Vec<Ino> {
-        let selected = |at: &Bits| if with_dirty { at.cached } else { at.cached & !at.writable };
+        let selected =
+            |bits: &Bits| if with_dirty { bits.cached } else { bits.cached & !bits.writable };
         self.words.iter().flat_map(|(word, bits)| inodes(*word, selected(bits))).collect()
     }
 }

@@ -5,6 +5,8 @@
 //! without an OPEN. So a revoke leaves them *uncovered*, and the next open decides: the client
 //! proves that the file is unchanged, or the pages are dropped.
 //!
+//! See "Closed files" in `docs/internals/mount/page-cache.md`.
+//!
 //! # Invariants
 //!
 //! * A file counts as open from the arrival of its OPEN. So no revoke passes between the client's
@@ -26,7 +28,7 @@ impl Pages {
         self.file(ino).opening += 1;
     }
 
-    /// Records that it has its reply.
+    /// Records that an OPEN has its reply.
     pub(in crate::mount::coherence) fn end_open(&mut self, ino: Ino) {
         self.file(ino).opening -= 1;
         self.remove_if_unused(ino);
@@ -43,7 +45,7 @@ impl Pages {
         if are_valid {
             self.cached.set_covered(ino, true);
         }
-        self.cached.is_uncovered(ino).then(|| self.drop_range(ino, ALL))
+        if self.cached.is_uncovered(ino) { Some(self.drop_range(ino, ALL)) } else { None }
     }
 
     /// Leaves the closed ones among these files uncovered, and removes them from the list.
@@ -54,6 +56,7 @@ impl Pages {
                 mutant!(OpeningFileCountsAsClosed => return !file.handles.is_empty());
                 file.is_open()
             });
+
             let must_drop = is_reachable || self.cached.may_be_dirty(*ino);
             if !must_drop {
                 self.cached.set_covered(*ino, false);
@@ -69,7 +72,7 @@ impl Pages {
 
     /// Starts to drop all uncovered pages, if too many files have some.
     pub(in crate::mount::coherence) fn limit_uncovered(&mut self) -> Option<Action> {
-        (self.cached.uncovered_count() > UNCOVERED_MAX).then(|| self.drop_uncovered())?
+        if self.cached.uncovered_count() > UNCOVERED_MAX { self.drop_uncovered() } else { None }
     }
 
     /// Starts to drop all uncovered pages, unless that is in progress.
@@ -77,6 +80,7 @@ impl Pages {
         if !self.has_uncovered() || self.uncovered_drop.is_some_and(|id| self.is_running(id)) {
             return None;
         }
+
         let (id, action) = self.begin_forgetting(self.cached.uncovered(), ALL);
         self.uncovered_drop = Some(id);
         Some(action)

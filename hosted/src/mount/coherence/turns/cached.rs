@@ -1,5 +1,9 @@
 //! Where the data ends in the pages that the kernel has of one file.
 //!
+//! A reply may not raise the kernel's size past the padding of a cached page, nor lower it into
+//! cached data. Two offsets for each file are enough to decide that. See
+//! `docs/internals/mount/file-size.md`.
+//!
 //! # Invariants
 //!
 //! * A page is recorded before its reply is written.
@@ -17,12 +21,12 @@ pub(super) struct Ends {
 }
 
 impl Ends {
-    /// Those of pages that fit a file of this size.
+    /// The ends of pages that fit a file of this size.
     pub(super) fn at(size: u64) -> Ends {
         Ends { padding: Some(size), data: size }
     }
 
-    /// Those of pages of which nothing is known.
+    /// The ends of pages of which nothing is known.
     pub(super) const UNKNOWN: Ends = Ends { padding: Some(0), data: u64::MAX };
 
     fn join(self, other: Ends) -> Ends {
@@ -34,7 +38,7 @@ impl Ends {
 /// The pages of one file.
 #[derive(Debug, Default)]
 pub(super) struct Cached {
-    /// Those from before each drop that has begun.
+    /// The pages from before each drop that has begun.
     dropping: Vec<(Tick, Ends)>,
     newest: Ends,
 }

@@ -5,6 +5,8 @@
 //! *short* reply to a page read. But the kernel ignores either if anything else has touched its
 //! attributes since it sent the request.
 //!
+//! See `docs/internals/mount/file-size.md`.
+//!
 //! # Invariants
 //!
 //! * The kernel's size is at most `upper`, also after every reply that has been recorded.
@@ -36,6 +38,11 @@ struct Unapplied {
 }
 
 impl Unapplied {
+    /// Whether it has been written, and is known to have happened.
+    fn is_settled(&self) -> bool {
+        self.has_evidence && self.written.is_some()
+    }
+
     fn thread(&self) -> Option<u32> {
         self.call.map(|call| call.thread)
     }
@@ -72,7 +79,10 @@ pub(super) struct KernelSize {
 impl KernelSize {
     /// For a file of this size. If that `is_exact`, the kernel has it too.
     pub(super) fn new(size: Option<u64>, is_exact: bool) -> KernelSize {
-        let upper = size.filter(|_| is_exact).unwrap_or(u64::MAX);
+        let upper = match size {
+            Some(size) if is_exact => size,
+            Some(_) | None => u64::MAX,
+        };
         KernelSize {
             upper,
             newest: size,
@@ -139,12 +149,11 @@ impl KernelSize {
 
         let has_evidence = is_immediate;
         mutant!(RaiseNotAwaited => let has_evidence = has_evidence || effect == Effect::Raise);
-        let (call, recorded) = (Some(call), tick);
         self.unapplied.push(Unapplied {
             effect,
             size,
-            call,
-            recorded,
+            call: Some(call),
+            recorded: tick,
             written: None,
             deadline: None,
             has_evidence,
@@ -179,7 +188,8 @@ impl KernelSize {
 
         // One record stands for all that have returned.
         self.unapplied.retain(|earlier| {
-            earlier.call.is_some() || earlier.written.is_none() && !is_recorded(earlier)
+            let is_other_in_progress = earlier.written.is_none() && !is_recorded(earlier);
+            earlier.call.is_some() || is_other_in_progress
         });
         self.begin_notification(at);
         self.unapplied.last_mut().expect("it was just added").written = Some(at.tick);
@@ -188,17 +198,21 @@ impl KernelSize {
     /// The reply to a request has been written.
     pub(super) fn on_written(&mut self, at: Moment, call: Call) {
         for reply in self.unapplied.iter_mut().filter(|reply| reply.call == Some(call)) {
-            (reply.written, reply.deadline) = (Some(at.tick), Some(Deadline::new(at.now)));
+            reply.written = Some(at.tick);
+            reply.deadline = Some(Deadline::new(at.now));
         }
-        self.end(at.tick, |reply| reply.has_evidence && reply.written.is_some());
+        self.end(at.tick, Unapplied::is_settled);
     }
 
     /// A thread has sent another request. The repetition of a refused page read is one.
     pub(super) fn on_request(&mut self, tick: Tick, thread: u32, is_page_read: bool) {
         for reply in self.unapplied.iter_mut().filter(|reply| reply.thread() == Some(thread)) {
-            reply.has_evidence |= !(is_page_read && reply.effect == Effect::Refusal);
+            let repeats_refused_read = is_page_read && reply.effect == Effect::Refusal;
+            if !repeats_refused_read {
+                reply.has_evidence = true;
+            }
         }
-        self.end(tick, |reply| reply.has_evidence && reply.written.is_some());
+        self.end(tick, Unapplied::is_settled);
     }
 
     /// A thread has run since the replies that were written before `seen`. Unless it `has_left` its
@@ -214,6 +228,8 @@ impl KernelSize {
         self.end(tick, |reply| {
             has_run(reply) && matches!(reply.effect, Effect::Truncation | Effect::ShortRead)
         });
+
+        // Attributes have been taken or discarded by now, but the last page may yet be cleared.
         let is_new = |reply: &Unapplied| {
             has_run(reply) && reply.effect == Effect::Attributes && !reply.only_clears
         };
@@ -237,29 +253,34 @@ impl KernelSize {
 
     /// A page read fails. The threads that have waited for its page may have to wait for it again.
     pub(super) fn restart_deadlines(&mut self, now: Instant) {
-        let replies = self.unapplied.iter_mut().filter(|reply| reply.call.is_some());
-        replies
-            .filter_map(|reply| reply.deadline.as_mut())
-            .for_each(|deadline| *deadline = Deadline::new(now));
+        for deadline in self.reply_deadlines() {
+            *deadline = Deadline::new(now);
+        }
     }
 
     /// A page read that `began` then has ended.
     pub(super) fn end_page_read(&mut self, now: Instant, began: Instant) {
+        for deadline in self.reply_deadlines() {
+            deadline.extend(now, began);
+        }
+    }
+
+    /// The deadlines of the replies that have been written, without those of notifications.
+    fn reply_deadlines(&mut self) -> impl Iterator<Item = &mut Deadline> {
         let replies = self.unapplied.iter_mut().filter(|reply| reply.call.is_some());
-        replies
-            .filter_map(|reply| reply.deadline.as_mut())
-            .for_each(|deadline| deadline.extend(now, began));
+        replies.filter_map(|reply| reply.deadline.as_mut())
     }
 
     /// Ends the records whose time has passed.
     pub(super) fn expire(&mut self, at: Moment, oldest_page_read: Option<Instant>) {
         self.end(at.tick, |reply| {
             let is_blockable = matches!(reply.effect, Effect::Attributes | Effect::Raise);
-            let oldest = oldest_page_read.filter(|_| is_blockable);
+            let oldest = if is_blockable { oldest_page_read } else { None };
             reply.deadline.is_some_and(|deadline| deadline.has_passed(at.now, oldest))
         });
     }
 
+    /// Removes the records of the effects that have happened, and notes each as applied.
     fn end(&mut self, tick: Tick, has_happened: impl Fn(&Unapplied) -> bool) {
         while let Some(at) = self.unapplied.iter().position(&has_happened) {
             let reply = self.unapplied.swap_remove(at);

@@ -16,6 +16,8 @@
 //! For the last, the mount looks at the kernel's size through a file of its own, and makes the
 //! kernel ask for the attributes if that is too large. A mount that cannot do so sends the page if
 //! the kernel will honour the short reply. Otherwise it refuses the request.
+//!
+//! See `docs/internals/mount/file-size.md`.
 
 use super::cached::{Cached, Ends};
 use super::kernel_size::KernelSize;
@@ -133,8 +135,9 @@ impl PagedFile {
             revoked: Tick(0),
             cleared_from: None,
         };
+
         file.readers.note_ttl();
-        if let Some(size) = size.filter(|_| has_pages) {
+        if has_pages && let Some(size) = size {
             file.cached.add(Ends::at(size));
         }
         file
@@ -184,7 +187,7 @@ impl PagedFile {
     /// Whether a record would be lost by a reload.
     pub(super) fn awaits_threads(&self) -> bool {
         self.readers.held_padding().is_some()
-            || self.is_restless && self.size.awaited().next().is_some()
+            || (self.is_restless && self.size.awaited().next().is_some())
     }
 
     /// Records that the pages from before a reload need not fit the next attributes.
@@ -218,15 +221,18 @@ impl PagedFile {
             self.cached.add(Ends::at(told.size));
         }
         self.distrust_inherited();
+
         // This raises the kernel's size beyond the file's end. A reader could then not get the last
         // page until the writer has run, which may be waiting for that page. So all readers finish.
         if let Some(end) = turn.appends_at.take() {
             self.cached.add(Ends::at(end));
         }
-        self.is_restless |= match (told.effect, self.size.newest()) {
+
+        let changes_size = match (told.effect, self.size.newest()) {
             (Effect::Raise, newest) => newest.is_none_or(|size| told.size > size),
             (_, newest) => newest.is_some_and(|size| told.size != size),
         };
+        self.is_restless |= changes_size;
 
         let Some(obstacle) = self.obstacle(at.tick, turn, told) else { return Ok(()) };
         turn.waits_since.get_or_insert(at.tick);
@@ -236,11 +242,13 @@ impl PagedFile {
         Err(obstacle)
     }
 
+    /// Applies the rules for a reply that tells a size. Returns the first obstacle that it meets.
     fn obstacle(&self, tick: Tick, turn: &Turn, told: Told) -> Option<Obstacle> {
         let exceeds = |padding: u64| padding < told.size;
         let ends = self.cached.ends();
         let shows_padding = ends.padding.is_some_and(exceeds);
         mutant!(PaddedPageKept => let shows_padding = false);
+
         let clears_data = told.effect != Effect::Raise
             && told.size < ends.data
             && !self.page_size.is_boundary(told.size);
@@ -284,14 +292,14 @@ impl PagedFile {
         for read in self.page_reads.values_mut() {
             read.is_outdated |= read.waits_with.is_some_and(|end| end < told.size);
         }
+
         if told.effect != Effect::Raise {
             self.size.tell(at.tick, told.size);
         }
+
         // Until the size changes, attributes either have no effect on it or are discarded.
-        if self.is_restless
-            || self.size.may_exceed(told.size)
-            || turn.kind != (Kind::Attributes { is_change: false })
-        {
+        let only_reads_attributes = turn.kind == Kind::Attributes { is_change: false };
+        if self.is_restless || self.size.may_exceed(told.size) || !only_reads_attributes {
             self.size.add(at.tick, turn.call, (told.effect, told.size), false);
         }
 
@@ -303,20 +311,19 @@ impl PagedFile {
         }
 
         // The kernel never discards the reply to a change.
-        let may_be_discarded =
-            turn.waits_since.is_some() && turn.kind == (Kind::Attributes { is_change: false });
+        let may_be_discarded = turn.waits_since.is_some() && only_reads_attributes;
         if !may_be_discarded {
             self.access = told.access.or(self.access);
+            return None;
         }
-        if !may_be_discarded || told.access == self.access {
+        if told.access == self.access {
             return None;
         }
 
         let is_owner = |(_, owner, _): (u16, u32, u32)| user == owner || user == 0;
-        match self.access.is_none_or(is_owner) && !told.access.is_some_and(is_owner) {
-            true => Some(Missed::Ownership),
-            false => Some(Missed::Access),
-        }
+        let loses_ownership =
+            self.access.is_none_or(is_owner) && !told.access.is_some_and(is_owner);
+        Some(if loses_ownership { Missed::Ownership } else { Missed::Access })
     }
 
     /// Whether a listing may give the kernel this size. If so, that is recorded.
@@ -370,7 +377,9 @@ impl PagedFile {
 
     /// Records the number of reads that the thread of an announcement has completed.
     pub(super) fn note_completed_reads(&mut self, id: RequestId, count: Option<u64>) {
-        self.announcing.entry(id).and_modify(|known| *known = count);
+        if let Some(known) = self.announcing.get_mut(&id) {
+            *known = count;
+        }
     }
 
     /// Records a page read. Returns whether its thread counts as a reader.
@@ -380,8 +389,8 @@ impl PagedFile {
         id: RequestId,
         (thread, user): (u32, u32),
     ) -> bool {
-        self.page_reads
-            .insert(id, PageRead { thread, began: at.now, waits_with: None, is_outdated: false });
+        let read = PageRead { thread, began: at.now, waits_with: None, is_outdated: false };
+        self.page_reads.insert(id, read);
         self.readers.begin_page_read(at.tick, (thread, user));
         self.readers.knows(thread)
     }
@@ -405,10 +414,11 @@ impl PagedFile {
         let lowers_size = is_padded && self.size.may_exceed(end);
         let verdict = self.verdict(at.tick, turn, end, lowers_size);
 
-        let waits_with = (verdict == Verdict::ReadAgain).then_some(end);
-        self.page_reads
-            .entry(turn.call.id)
-            .and_modify(|read| (read.waits_with, read.is_outdated) = (waits_with, false));
+        if let Some(read) = self.page_reads.get_mut(&turn.call.id) {
+            read.waits_with = if verdict == Verdict::ReadAgain { Some(end) } else { None };
+            read.is_outdated = false;
+        }
+
         match verdict {
             Verdict::ReadAgain => {}
             Verdict::Refuse => {
@@ -420,8 +430,11 @@ impl PagedFile {
             Verdict::Send => {
                 let data = if count == 0 { 0 } else { end };
                 self.cached.add(Ends { padding: is_padded.then_some(end), data });
+
+                // A thread that has yet to apply a smaller size may clear part of this data.
                 let clearing = self.lowest_clearing(at.tick, data);
                 self.cleared_from = self.cleared_from.into_iter().chain(clearing).min();
+
                 if is_padded {
                     self.size.end_refusals();
                 }
@@ -435,11 +448,14 @@ impl PagedFile {
         verdict
     }
 
+    /// Decides on a page read whose data ends at `end`. It `lowers_size` if its last page is padded
+    /// and the kernel's size may be larger.
     fn verdict(&self, tick: Tick, turn: &Turn, end: u64, lowers_size: bool) -> Verdict {
         // A writer that has not run after a whole wait needs this page.
         let blocks_writer = turn.attempts > 0
             && self.size.sizes(Effect::Raise, tick).any(|size| size > end || turn.cannot_ask);
         let may_wait = turn.attempts < PAGE_WAITS_MAX && !blocks_writer;
+
         // The read was executed before a truncation, which is about to clear its data.
         if may_wait && self.size.sizes(Effect::Truncation, tick).any(|size| size < end) {
             return Verdict::ReadAgain;
@@ -500,7 +516,7 @@ impl PagedFile {
     pub(super) fn delays_notification(&self, is_for_lock: bool) -> bool {
         mutant!(NotificationOvertakesShortRead => return false);
         mutant!(ChangeOvertakesRepeatedRead => let is_for_lock = true);
-        self.size.has(Effect::ShortRead) || !is_for_lock && self.size.has(Effect::Refusal)
+        self.size.has(Effect::ShortRead) || (!is_for_lock && self.size.has(Effect::Refusal))
     }
 
     /// Whether a revoke now could make the kernel discard the only attributes with the newest size.
@@ -516,7 +532,8 @@ impl PagedFile {
     /// The mount has read the requests from before the notification of a revoke.
     pub(super) fn end_revoke(&mut self, tick: Tick) {
         // The file may have been closed and opened again meanwhile.
-        (self.revokes, self.revoked) = (self.revokes.saturating_sub(1), tick);
+        self.revokes = self.revokes.saturating_sub(1);
+        self.revoked = tick;
     }
 
     /// The size in the newest attributes.
@@ -540,7 +557,8 @@ impl PagedFile {
     }
 
     pub(super) fn end_drop(&mut self, at: Moment, begun: Tick) {
-        self.readers.end_drop(at, self.cached.end_drop(begun).padding);
+        let dropped = self.cached.end_drop(begun);
+        self.readers.end_drop(at, dropped.padding);
     }
 }
 
@@ -566,7 +584,8 @@ impl PagedFile {
         self.size.on_thread_ran(tick, thread, seen, true);
     }
 
-    /// It slept interruptibly then, and the mount has since read every request that it had sent.
+    /// A thread slept interruptibly at some time after the tick `seen`, and the mount has since
+    /// read every request that it had sent.
     pub(super) fn on_asleep(&mut self, tick: Tick, thread: u32, seen: Tick) {
         let is_in_page_read = self.page_reads.values().any(|read| read.thread == thread);
         let is_idle = !is_in_page_read && self.readers.was_answered(thread, seen);
@@ -577,7 +596,7 @@ impl PagedFile {
         self.size.on_thread_ran(tick, thread, seen, !is_in_page_read);
     }
 
-    /// It slept in another way then.
+    /// A thread slept uninterruptibly at some time after the tick `seen`.
     pub(super) fn on_blocked(&mut self, tick: Tick, thread: u32, seen: Tick) {
         self.size.on_thread_ran(tick, thread, seen, false);
     }

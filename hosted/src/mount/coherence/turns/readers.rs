@@ -4,6 +4,8 @@
 //! Without a TTL, each begins with a GETATTR that names its handle: it *announces* itself. So only
 //! the first change of a file waits for the full time, and later ones only for a few threads.
 //!
+//! See "The evidence" in `docs/internals/mount/file-size.md`.
+//!
 //! # Invariants
 //!
 //! * A reader's record ends by evidence, or at a [`Deadline`] that starts when the pages are gone.
@@ -48,7 +50,7 @@ pub(super) struct Readers {
     threads: BTreeMap<u32, Reader>,
     /// The kernel may have attributes with a TTL.
     has_ttl: bool,
-    /// While a reader may hold one.
+    /// The padded page that was dropped, while a reader may hold it.
     dropped: Option<Dropped>,
     /// The users whose reads wait, and until when.
     held_back: BTreeMap<u32, Instant>,
@@ -71,16 +73,18 @@ impl Readers {
             self.threads.clear();
             self.add_unknown(Tick(0));
         }
-        match thread {
-            UNKNOWN => self.add_unknown(tick),
-            _ => {
-                let reader =
-                    Reader { user, announced: tick, answered: None, reads_before, deadline: None };
-                self.threads.insert(thread, reader);
-            }
+
+        if thread == UNKNOWN {
+            self.add_unknown(tick);
+        } else {
+            let reader =
+                Reader { user, announced: tick, answered: None, reads_before, deadline: None };
+            self.threads.insert(thread, reader);
         }
     }
 
+    /// Records that unknown readers may be in their calls. A record from before keeps its tick, and
+    /// loses its deadline.
     fn add_unknown(&mut self, tick: Tick) {
         let new =
             Reader { user: 0, announced: tick, answered: None, reads_before: None, deadline: None };
@@ -95,18 +99,24 @@ impl Readers {
         if self.threads.contains_key(&UNKNOWN) && !self.threads.contains_key(&thread) {
             self.announce(tick, (thread, user), None);
         }
-        self.threads.entry(thread).and_modify(|reader| reader.deadline = None);
+        if let Some(reader) = self.threads.get_mut(&thread) {
+            reader.deadline = None;
+        }
     }
 
     /// A page read that `began` then has ended.
     pub(super) fn end_page_read(&mut self, now: Instant, began: Instant) {
         let deadlines = self.threads.values_mut().filter_map(|reader| reader.deadline.as_mut());
-        deadlines.for_each(|deadline| deadline.extend(now, began));
+        for deadline in deadlines {
+            deadline.extend(now, began);
+        }
     }
 
     /// A thread has got a reply.
     pub(super) fn on_written(&mut self, tick: Tick, thread: u32) {
-        self.threads.entry(thread).and_modify(|reader| reader.answered = Some(tick));
+        if let Some(reader) = self.threads.get_mut(&thread) {
+            reader.answered = Some(tick);
+        }
     }
 
     /// A thread has left the call in which it was at this tick.
@@ -170,18 +180,18 @@ impl Readers {
         })
     }
 
-    /// The offset at which the zeros of that page begin, while a reader may hold it.
+    /// The offset at which the zeros of a dropped page begin, while a reader may hold it.
     pub(super) fn held_padding(&self) -> Option<u64> {
         self.dropped.map(|dropped| dropped.padding)
     }
 
-    /// The identified holders of that page, each with the count of its earlier reads.
+    /// The identified holders of a dropped page, each with the count of its earlier reads.
     pub(super) fn awaited(&self) -> impl Iterator<Item = (u32, Option<u64>)> {
         let identified = self.holders().filter(|(thread, _)| **thread != UNKNOWN);
         identified.map(|(thread, reader)| (*thread, reader.reads_before))
     }
 
-    /// Holds back the users of those threads, for which a change has waited `since` then.
+    /// Holds back the users of the identified holders, for which a change has waited `since` then.
     pub(super) fn hold_back_awaited(&mut self, now: Instant, since: Instant) {
         mutant!(SlowReaderNotHeldBack => return);
         let until = now.plus(now.since(since) * HOLD_FACTOR);

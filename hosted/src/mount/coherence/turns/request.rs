@@ -1,4 +1,7 @@
 //! One request's part in the turns: what its reply does to the kernel's size of a file.
+//!
+//! The request's [`Kind`] is known when it arrives. Its result then gives a [`Told`]: a size, and
+//! the [`Effect`] with which the kernel takes it. See `docs/internals/mount/file-size.md`.
 
 use super::time::Tick;
 use crate::fuse::Details;
@@ -39,7 +42,8 @@ pub(super) enum Kind {
     },
     /// The kernel ignores all other sizes until it has applied the reply.
     Truncation(Ino),
-    /// Likewise, and it then raises the size to this end.
+    /// The kernel ignores all other sizes until it has applied the reply, and then raises its size
+    /// to this end.
     Allocation {
         ino: Ino,
         end: u64,
@@ -118,13 +122,11 @@ impl Told {
     }
 
     fn of(attr: &Attr, effect: Effect) -> Option<Told> {
+        if attr.kind != FileKind::Regular {
+            return None;
+        }
         let access = Some((attr.permissions, attr.uid, attr.gid));
-        (attr.kind == FileKind::Regular).then_some(Told {
-            ino: attr.ino,
-            size: attr.size,
-            effect,
-            access,
-        })
+        Some(Told { ino: attr.ino, size: attr.size, effect, access })
     }
 }
 
@@ -206,11 +208,16 @@ impl Turn {
                     kept
                 }
             });
-            (ttl.names, ttl.attributes) = (Duration::ZERO, Duration::ZERO);
+            ttl.names = Duration::ZERO;
+            ttl.attributes = Duration::ZERO;
         }
+
         self.told = self.told_by(result);
-        if let (Kind::Write { at, .. }, Some(file)) = (self.kind, ttl.file_state) {
-            self.appends_at = Some(file.size).filter(|end| self.is_append && *end < at);
+        if let Kind::Write { at, .. } = self.kind
+            && let Some(file) = ttl.file_state
+        {
+            let ends_below_kernel_size = self.is_append && file.size < at;
+            self.appends_at = if ends_below_kernel_size { Some(file.size) } else { None };
         }
     }
 
@@ -251,7 +258,7 @@ impl Turn {
             && self.attempts < ATTEMPTS_MAX
     }
 
-    /// The operation that does so.
+    /// Counts an attempt, and returns the operation that reads the attributes again.
     pub(in crate::mount::coherence) fn read_again(&mut self, ino: Ino) -> Op {
         self.attempts += 1;
         Op::Getattr { ino }

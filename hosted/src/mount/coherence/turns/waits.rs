@@ -7,6 +7,8 @@
 //! | it is in an unrelated call, or has exited | has left the call |
 //! | it sleeps interruptibly, and not for a page | has left the call |
 //! | it sleeps in any way | has taken the size in its reply, if that is not for a write |
+//!
+//! See "The evidence" in `docs/internals/mount/file-size.md`.
 
 use super::Turns;
 use super::paged_file::{Lowering, PagedFile};
@@ -51,8 +53,11 @@ impl Turns {
         // Without this count, a thread that reads and then computes would give no evidence.
         let count = kernel.completed_reads(thread).await;
         mutant!(CompletedReadIgnored => let count = None);
+
         let table = &mut *locked(&self.table);
-        table.files.entry(ino).and_modify(|file| file.note_completed_reads(id, count));
+        if let Some(file) = table.files.get_mut(&ino) {
+            file.note_completed_reads(id, count);
+        }
         table.held.remove(&id)
     }
 
@@ -65,7 +70,9 @@ impl Turns {
     ) {
         let Kind::PageRead { ino, .. } = turn.kind else { return };
         let deadline = kernel.now().plus(REPLY_DELAY_MAX);
-        let (mut ask_at, mut pause) = (Instant(0), POLL_MIN);
+        let mut ask_at = Instant(0);
+        let mut pause = POLL_MIN;
+
         while kernel.now() < deadline {
             match self.with_file(kernel, ino, |file| file.lowering(turn)) {
                 None | Some(Lowering::Done) => return,
@@ -105,24 +112,24 @@ impl Turns {
         }
 
         let begun = loop {
-            let begun = locked(&self.table).file(ino, || kernel.now()).map(|(file, moment)| {
-                if file.delays_notification(is_for_lock) {
-                    return None;
+            // The check and the record share one hold of the mutex, which ends before the poll.
+            {
+                let mut table = locked(&self.table);
+                let Some((file, moment)) = table.file(ino, || kernel.now()) else { break None };
+                if !file.delays_notification(is_for_lock) {
+                    file.begin_notification(moment);
+                    if is_for_lock {
+                        file.begin_revoke();
+                    }
+                    break Some(moment.tick);
                 }
-                file.begin_notification(moment);
-                if is_for_lock {
-                    file.begin_revoke();
-                }
-                Some(moment.tick)
-            });
-            match begun {
-                Some(None) => self.poll(kernel, ino, &mut pause).await,
-                begun => break begun.flatten(),
             }
+            self.poll(kernel, ino, &mut pause).await;
         };
 
         let result = notification.await;
         self.end_notification(kernel, ino, begun);
+
         if is_for_lock && begun.is_some() {
             if self.with_file(kernel, ino, |file| file.is_restless()) == Some(true) {
                 kernel.drain_requests().await;
@@ -137,12 +144,15 @@ impl Turns {
     /// Lets the kernel take the newest size before a revoke. The reply barrier would wait for that
     /// thread anyway.
     async fn prepare_revoke(&self, kernel: &impl Kernel, ino: Ino) {
-        let (deadline, mut pause) = (kernel.now().plus(REPLY_DELAY_MAX), POLL_MIN);
+        let deadline = kernel.now().plus(REPLY_DELAY_MAX);
+        let mut pause = POLL_MIN;
+
         // After another host's truncation, a writer that is blocked at its next call would look
         // as if it had yet to raise the size.
         if self.with_file(kernel, ino, |file| file.awaits_writer()) == Some(true) {
             self.poll(kernel, ino, &mut pause).await;
         }
+
         while self.with_file(kernel, ino, |file| file.delays_revoke()) == Some(true)
             && kernel.now() < deadline
         {
@@ -161,8 +171,11 @@ impl Turns {
     ) {
         turn.has_caught_up = true;
         let newest = || self.with_file(kernel, ino, |file| file.newest_size()).flatten();
-        let (before, deadline) = (newest(), kernel.now().plus(REPLY_DELAY_MAX));
-        let (mut ask_at, mut pause) = (Instant(0), POLL_MIN);
+        let before = newest();
+        let deadline = kernel.now().plus(REPLY_DELAY_MAX);
+        let mut ask_at = Instant(0);
+        let mut pause = POLL_MIN;
+
         while let Some(cached) = kernel.cached_size(ino).await {
             let is_truncated = newest() != before && newest() == Some(cached);
             if cached >= size || is_truncated || deadline <= kernel.now() {
@@ -193,6 +206,7 @@ impl Turns {
         self.poll(kernel, told.ino, pause).await;
     }
 
+    /// Calls `act` under the mutex, if the file is paged.
     fn with_file<R>(
         &self,
         kernel: &impl Kernel,
@@ -217,6 +231,7 @@ impl Turns {
         for (thread, reads_before) in threads {
             observations.push((thread, observe(kernel, thread, reads_before).await));
         }
+
         // A thread may sleep for a request that the mount has not read yet. And the page reads that
         // were sent before its reply took effect must count as older.
         kernel.drain_requests().await;
@@ -235,6 +250,7 @@ impl Turns {
     }
 }
 
+/// Observes a thread. One that has completed a read since it had `reads_before` has left its call.
 async fn observe(kernel: &impl Kernel, thread: u32, reads_before: Option<u64>) -> Observed {
     if let Some(before) = reads_before
         && kernel.completed_reads(thread).await.is_some_and(|count| count != before)
