@@ -1,4 +1,7 @@
 //! The list of a volume's snapshots.
+//!
+//! The leader lists them in all states, and the device shows the ready ones without a leader. The
+//! modules below create, hold, compare and delete them. See `docs/internals/storage/snapshots.md`.
 
 pub(crate) mod auto;
 pub(crate) mod create;
@@ -39,7 +42,7 @@ pub(crate) fn kind_of(file: &Metadata) -> InoKind {
 
 /// This host's time, as a snapshot records it.
 pub(crate) fn now_s() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs().cast_signed())
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs().cast_signed())
 }
 
 /// The leader's snapshots in all states, oldest first.
@@ -50,8 +53,12 @@ pub(crate) fn list(
         ServerAnswer::ListSnapshots(list) => Some((Vec::from_iter(list.iter()), list.next())),
         _ => None,
     };
-    let (mut all, mut next) = (Vec::new(), Some(0));
-    while let Some(from) = next.filter(|_| all.len() <= SNAPSHOTS_MAX) {
+
+    let mut all = Vec::new();
+    let mut next = Some(0);
+    while let Some(from) = next
+        && all.len() <= SNAPSHOTS_MAX
+    {
         let request = ClientRequest::ListSnapshots(from);
         match connection.request_with_timeout(LEADER_TIMEOUT, &request, take)? {
             Ok((more, after)) => {
@@ -72,7 +79,7 @@ pub(crate) fn show_time(time_s: i64) -> String {
 
 /// The newest snapshot of this name. Older ones are being deleted.
 pub(crate) fn find(all: &[Snapshot], name: SnapshotName) -> Result<Snapshot, Failure> {
-    all.iter().rfind(|it| it.spec.name == name).copied().ok_or_else(|| missing(name))
+    all.iter().rfind(|snapshot| snapshot.spec.name == name).copied().ok_or_else(|| missing(name))
 }
 
 pub(crate) fn missing(name: SnapshotName) -> Failure {

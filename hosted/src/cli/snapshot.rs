@@ -1,5 +1,7 @@
 //! `outrider snapshot`: the commands for the snapshots of a volume.
 //!
+//! `delete` and `prune` are here, and each other command has a module. See `docs/snapshots.md`.
+//!
 //! # Invariants
 //!
 //! * No deletion needs a mount's files. So snapshots can be deleted while mounts wait for space.
@@ -223,16 +225,19 @@ fn delete(
     force: bool,
     wait: bool,
 ) -> Result<(), Failure> {
-    let (all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
+    let all = snapshots.list()?;
+    let holds = Holds::query(snapshots)?;
     let old = names.iter().map(|name| find(&all, *name)).collect::<Result<Vec<_>, _>>()?;
-    let refusal = |it: &Snapshot, why: &str| {
+
+    let refusal = |snapshot: &Snapshot, why: &str| {
         Err(Failure::new(format!(
             "the snapshot {:?} is {why}; end that with outrider snapshot release or outrider \
              umount, or add --force",
-            it.spec.name
+            snapshot.spec.name
         )))
     };
-    let mut kept = old.iter().filter_map(|it| Some((it.spec.name, kept_for(it)?)));
+    let mut kept =
+        old.iter().filter_map(|snapshot| Some((snapshot.spec.name, kept_for(snapshot)?)));
     if !force && let Some((name, replica)) = kept.next() {
         return Err(Failure::new(format!(
             "the snapshot {name:?} is kept for the replica {replica:?}, which must be rebased or \
@@ -240,9 +245,15 @@ fn delete(
              the device and run outrider resize; to delete it anyway, add --force"
         )));
     }
-    if !force && let Some((it, why)) = old.iter().find_map(|it| Some((it, holds.describe(it)?))) {
-        return refusal(it, &why);
+    if !force {
+        for snapshot in &old {
+            if let Some(why) = holds.describe(snapshot) {
+                return refusal(snapshot, &why);
+            }
+        }
     }
+
+    // The leader checks again, and so finds a hold or a mount that is newer than the list.
     for snapshot in &old {
         if !snapshots.delete(snapshot, holds.now_s(), force)? {
             return refusal(snapshot, "on hold or mounted");
@@ -273,21 +284,30 @@ fn prune(
     is_dry_run: bool,
     wait: bool,
 ) -> Result<(), Failure> {
-    let (mut all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
-    all.retain(|it| is_ready(it) && it.spec.name.as_str().starts_with(prefix));
+    let mut all = snapshots.list()?;
+    let holds = Holds::query(snapshots)?;
+
+    all.retain(|snapshot| is_ready(snapshot) && snapshot.spec.name.as_str().starts_with(prefix));
     let matches = all.len();
-    all.retain(|it| kept_for(it).is_none());
+    all.retain(|snapshot| kept_for(snapshot).is_none());
     if matches == 0 {
         log::warn(&format!("no snapshot's name begins with {prefix:?}"));
     } else if all.is_empty() {
         log::warn(&format!("all snapshots that begin with {prefix:?} are for replicas, and stay"));
     }
+
     let mut deleted = Vec::new();
     for old in &all[..all.len().saturating_sub(keep)] {
+        // The leader would not refuse one that has no hold.
+        assert!(kept_for(old).is_none(), "the snapshot is kept for a replica");
         match holds.describe(old) {
             Some(why) => log::notice(&format!("{} stays: it is {why}", old.spec.name.as_str())),
             None if is_dry_run => say("would delete", old.spec.name)?,
-            None => deleted.extend(expire(snapshots, old, &holds)?.then_some(*old)),
+            None => {
+                if expire(snapshots, old, &holds)? {
+                    deleted.push(*old);
+                }
+            }
         }
     }
     snapshots.await_removal(if wait { &deleted } else { &[] })

@@ -1,5 +1,9 @@
 //! The runs of the snapshot schedule, and its record on the volume.
 //!
+//! The timers of several hosts run `auto`, so that snapshots go on when one host fails. They share
+//! one *schedule*, which the leader stores. `plan` decides what to create and delete, and `run`
+//! carries that out. See `docs/snapshot-schedule.md`.
+//!
 //! # Invariants
 //!
 //! * A change of the schedule names the version that it replaces, so no host undoes another's.
@@ -23,18 +27,23 @@ pub(crate) fn store(
         ServerAnswer::StoreSchedule(record) => Some(Schedule(**record)),
         _ => None,
     };
+
     let mut stored = Schedule::read(&snapshots.volume()?)?;
     loop {
         let mut wanted = stored;
         edit(&mut wanted);
+
         if wanted != stored {
             if !snapshots.has_new_leader()? {
                 return Ok(None);
             }
             let request = ClientRequest::StoreSchedule(&wanted.0);
-            let answer = snapshots.ask(|it| it.request_with_timeout(ANSWER_MARGIN, &request, take));
+            let answer =
+                snapshots.ask(|leader| leader.request_with_timeout(ANSWER_MARGIN, &request, take));
             stored = answer?.map_err(|error| snapshots.rejected(error))?;
         }
+
+        // If another host was first, the edit is repeated on its schedule.
         if stored.0 == (ScheduleRecord { version: stored.0.version, ..wanted.0 }) {
             return Ok(Some(stored));
         }

@@ -1,5 +1,9 @@
 //! The creation of a snapshot.
 //!
+//! Writers pause until all clients have committed their changes. An attempt that takes too long is
+//! given up, and repeated after the writers have caught up. See
+//! `docs/internals/storage/snapshots.md`.
+//!
 //! # Invariants
 //!
 //! * All attempts have one token, so a request whose answer was lost creates no second snapshot.
@@ -49,6 +53,7 @@ pub(crate) fn create(
     let spec = views.iter().copied().try_fold(spec, SnapshotSpec::with_view).ok_or_else(|| {
         Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
     })?;
+
     let record = CreateSnapshotRecord::new(&spec, timeout_s * 1000);
     let request = ClientRequest::CreateSnapshot(&record);
     let timeout = Duration::from_secs(timeout_s.into()) + ANSWER_MARGIN;
@@ -56,9 +61,10 @@ pub(crate) fn create(
         ServerAnswer::CreateSnapshot(report) => Some(*report),
         _ => None,
     };
+
     let mut retries = 1..TRIES;
     let why = loop {
-        match snapshots.ask(|it| it.request_with_timeout(timeout, &request, take))? {
+        match snapshots.ask(|leader| leader.request_with_timeout(timeout, &request, take))? {
             Ok(report) if report.result == FreezeResult::Done => return Ok(true),
             Ok(_) if retries.next().is_some() => std::thread::sleep(PAUSE),
             Ok(report) => break snapshots.served.obstacle(&report, timeout_s),
@@ -77,6 +83,7 @@ pub(crate) fn create(
             Err(error) => return Err(snapshots.rejected(error)),
         }
     };
+
     let volume = snapshots.served.reader.name();
     Err(Failure::new(format!("cannot create a snapshot of {volume}: {why}")))
 }
@@ -94,12 +101,17 @@ pub(crate) fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, F
     };
     let found = with_timeout(VIEW_TIMEOUT, look_up).flatten();
     let (found, path) = found.map_err(|error| system_error(dir, "access", &error))?;
-    let target = Target::find(&path).ok().filter(|_| found.is_dir() && is_live(&found));
-    let volume = target.map(|it| DeviceReader::open(&it.device)?.volume()).transpose()?;
-    if volume.is_some_and(|it| it.fsid() == snapshots.served.volume.fsid()) {
+
+    if let Ok(target) = Target::find(&path)
+        && found.is_dir()
+        && is_live(&found)
+        && DeviceReader::open(&target.device)?.volume()?.fsid() == snapshots.served.volume.fsid()
+    {
         return Ok(Ino(found.ino()));
     }
-    let (dir, name) = (dir.display(), snapshots.served.reader.name());
+
+    let dir = dir.display();
+    let name = snapshots.served.reader.name();
     Err(Failure::new(format!(
         "{dir} cannot show snapshots; give a directory in a mount of {name}, outside its snapshots"
     )))

@@ -1,4 +1,8 @@
 //! The paths that differ between two snapshots.
+//!
+//! Snapshots differ in items, but a user asks for paths. `changes` groups the differing items by
+//! inode, `paths` finds the path of a name, and this module makes the report from both. See
+//! `docs/snapshot-diff.md`.
 
 pub(crate) mod changes;
 pub(crate) mod paths;
@@ -17,8 +21,10 @@ pub(crate) enum Kind {
     Modified,
 }
 
+/// A path, what has happened to it, and its inode.
 pub(crate) type Line = (Vec<u8>, Kind, Ino);
 
+/// The lines of the report, by path.
 pub(crate) fn lines(
     changes: &[Change],
     mut old: Paths<'_>,
@@ -26,28 +32,40 @@ pub(crate) fn lines(
 ) -> Result<Vec<Line>, Failure> {
     let mut lines = Vec::new();
     for Change { ino, is_modified, removed, added } in changes {
+        // Removed and added names are paired in order, and each pair is a rename.
         for (at, link) in added.iter().enumerate() {
-            let from = removed.get(at).map(|it| old.of(it)).transpose()?;
+            let from = removed.get(at).map(|old_link| old.of(old_link)).transpose()?;
             lines.push((new.of(link)?, from.map_or(Kind::Added, Kind::RenamedFrom), *ino));
         }
         for link in removed.iter().skip(added.len()) {
             lines.push((old.of(link)?, Kind::Removed, *ino));
         }
-        for link in if *is_modified { new.links(*ino)? } else { Vec::new() } {
-            if !added.binary_search(&link).is_ok_and(|at| at >= removed.len()) {
-                lines.push((new.of(&link)?, Kind::Modified, *ino));
+
+        if *is_modified {
+            for link in new.links(*ino)? {
+                // A name that is reported as added needs no second line.
+                let is_added = added.binary_search(&link).is_ok_and(|at| at >= removed.len());
+                if !is_added {
+                    lines.push((new.of(&link)?, Kind::Modified, *ino));
+                }
             }
         }
     }
+
     lines.sort_unstable();
     Ok(lines)
 }
 
+/// The changed paths of the newer snapshot for rsync, each as `./PATH` and a null byte.
 pub(crate) fn paths_to_copy(changes: &[Change], mut new: Paths<'_>) -> Result<Vec<u8>, Failure> {
-    let is_moved =
-        |it: &&Change| !it.removed.is_empty() && it.added.iter().any(|it| it.is_directory);
-    let mut inodes = new.below(changes.iter().filter(is_moved).map(|it| it.ino).collect())?;
-    inodes.extend(changes.iter().map(|it| it.ino));
+    // All below a renamed directory has a new path, though its items are unchanged.
+    let is_moved = |change: &&Change| {
+        !change.removed.is_empty() && change.added.iter().any(|link| link.is_directory)
+    };
+    let moved = changes.iter().filter(is_moved).map(|change| change.ino).collect();
+    let mut inodes = new.below(moved)?;
+    inodes.extend(changes.iter().map(|change| change.ino));
+
     let mut paths = Vec::new();
     for ino in inodes {
         for link in new.links(ino)? {

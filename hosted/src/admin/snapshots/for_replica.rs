@@ -15,10 +15,11 @@ pub(crate) fn create(
     (name, token): (SnapshotName, u64),
     timeout_s: u32,
 ) -> Result<(), Failure> {
-    match super::create::create(&mut Snapshots::open(path)?, (name, token), &[], true, timeout_s)? {
-        true => Ok(()),
-        false => Err(Failure::new(format!("the snapshot {name:?} exists already"))),
+    let mut snapshots = Snapshots::open(path)?;
+    if !super::create::create(&mut snapshots, (name, token), &[], true, timeout_s)? {
+        return Err(Failure::new(format!("the snapshot {name:?} exists already")));
     }
+    Ok(())
 }
 
 /// Gives a snapshot a hold without an end, unless older nodes prevent that.
@@ -44,17 +45,21 @@ pub(crate) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
     if snapshot.spec.hold_until_s != 0 {
         change(&mut snapshots, snapshot, SnapshotAction::Release, 0)?;
     }
-    match snapshots.delete(snapshot, 0, false)? {
-        true => Ok(()),
-        false => Err(Failure::new("it is mounted or on hold; a later update deletes it")),
+
+    if !snapshots.delete(snapshot, 0, false)? {
+        return Err(Failure::new("it is mounted or on hold; a later update deletes it"));
     }
+    Ok(())
 }
 
 /// Deletes all snapshots of a replica, and returns their number.
 pub(crate) fn delete_all(path: &Path, replica: &str) -> Result<usize, Failure> {
     let mut own = Snapshots::open(path)?.list()?;
     own.retain(|snapshot| is_ready(snapshot) && snapshot.spec.is_of_replica(replica));
-    own.iter().try_for_each(|snapshot| delete(path, snapshot))?;
+
+    for snapshot in &own {
+        delete(path, snapshot)?;
+    }
     Ok(own.len())
 }
 

@@ -86,22 +86,27 @@ pub(crate) fn say(verb: &str, name: SnapshotName) -> Result<(), Failure> {
 /// The mounted snapshots of all hosts, each with the host and the directory.
 fn list_mounts(snapshots: &mut Snapshots) -> Result<Vec<(Era, String)>, Failure> {
     // The first answer tells what the leader supports.
-    let all = snapshots.ask(|it| it.space().and_then(|_| fetch(it)).map(Ok))?;
+    let all = snapshots.ask(|leader| leader.space().and_then(|_| fetch(leader)).map(Ok))?;
     all.map_err(|error| snapshots.rejected(error))
 }
 
 fn fetch(connection: &mut AdminConnection<'_>) -> Result<Vec<(Era, String)>, String> {
-    let (infos, mut all, mut from) = (client_infos(connection)?, Vec::new(), ClientId(1));
+    let infos = client_infos(connection)?;
+    let mut all = Vec::new();
+    let mut from = ClientId(1);
+
     while connection.knows(Kind::NextSnapshotMount) {
-        let next = connection.request(&ClientRequest::NextSnapshotMount(from), |it| match it {
-            ServerAnswer::NextSnapshotMount(mount) => Some(*mount),
-            _ => None,
-        })?;
+        let next =
+            connection.request(&ClientRequest::NextSnapshotMount(from), |answer| match answer {
+                ServerAnswer::NextSnapshotMount(mount) => Some(*mount),
+                _ => None,
+            })?;
         if !(from.0..u64::MAX).contains(&next.client.get()) {
             break;
         }
-        let place = match infos.iter().find(|it| it.client == next.client) {
-            Some(it) => plain(String::from_utf8_lossy(&[it.host(), it.at()].join(&b':'))),
+
+        let place = match infos.iter().find(|info| info.client == next.client) {
+            Some(info) => plain(String::from_utf8_lossy(&[info.host(), info.at()].join(&b':'))),
             None => format!("client {}", next.client),
         };
         all.push((Era(next.era.get()), place));

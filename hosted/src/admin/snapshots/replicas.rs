@@ -35,19 +35,24 @@ impl<'a> Replica<'a> {
     /// The replicas of these snapshots, beginning with the one that is furthest behind.
     pub(crate) fn all(snapshots: &'a [Snapshot]) -> Vec<Replica<'a>> {
         let mut all = Vec::<Replica<'a>>::new();
-        for oldest in snapshots.iter().filter(|it| is_ready(it)) {
-            let name = oldest.spec.replica().filter(|name| all.iter().all(|it| it.name != *name));
-            all.extend(name.map(|name| Replica { name, oldest }));
+        for oldest in snapshots.iter().filter(|snapshot| is_ready(snapshot)) {
+            if let Some(name) = oldest.spec.replica()
+                && all.iter().all(|known| known.name != name)
+            {
+                all.push(Replica { name, oldest });
+            }
         }
         all
     }
 
     /// The blocks that it holds, apart from the reserve, by the exact costs of `all` snapshots.
     pub(crate) fn held_blocks(&self, costs: &Costs, all: &[Snapshot]) -> u64 {
-        let others = all.iter().filter(|it| !it.spec.is_of_replica(self.name));
+        let others = all.iter().filter(|snapshot| !snapshot.spec.is_of_replica(self.name));
         let mut costs = costs.without_reserves();
-        costs.remove(&Vec::from_iter(others.map(|it| it.era)));
-        costs.freed_by(&Vec::from_iter(all.iter().map(|it| it.era))).try_into().unwrap_or(0)
+        costs.remove(&Vec::from_iter(others.map(|snapshot| snapshot.era)));
+
+        let eras = Vec::from_iter(all.iter().map(|snapshot| snapshot.era));
+        costs.freed_by(&eras).try_into().unwrap_or(0)
     }
 }
 
@@ -66,13 +71,14 @@ impl HeldSpace {
         if held <= least || replicas.is_empty() {
             return Vec::new();
         }
-        let is_alone = all.iter().all(|it| it.spec.is_of_replica(replicas[0].name));
+
+        let is_alone = all.iter().all(|snapshot| snapshot.spec.is_of_replica(replicas[0].name));
         let sample = if is_alone { Vec::new() } else { read_sample(volume) };
-        let estimate = |it: &Replica<'_>| HeldSpace {
-            replica: it.name.to_owned(),
-            blocks: estimate(it, &volume.super_block, all, &sample, held),
+        let estimate = |replica: &Replica<'_>| HeldSpace {
+            replica: replica.name.to_owned(),
+            blocks: estimate(replica, &volume.super_block, all, &sample, held),
         };
-        replicas.iter().map(estimate).filter(|it| it.blocks > least).collect()
+        replicas.iter().map(estimate).filter(|space| space.blocks > least).collect()
     }
 }
 
@@ -84,28 +90,39 @@ fn estimate(
     sample: &[(Hold, u64)],
     held: u64,
 ) -> u64 {
-    let own = Vec::from_iter(all.iter().copied().filter(|it| it.spec.is_of_replica(replica.name)));
-    let (mut part, mut whole) = (0, 0);
+    let own = Vec::from_iter(
+        all.iter().copied().filter(|snapshot| snapshot.spec.is_of_replica(replica.name)),
+    );
+    let mut part = 0;
+    let mut whole = 0;
     for (hold, blocks) in sample {
         whole += u128::from(*blocks);
-        part += u128::from(hold.holders(&own).next().map_or(0, |_| *blocks));
+        if hold.holders(&own).next().is_some() {
+            part += u128::from(*blocks);
+        }
     }
+
     let extents = held.saturating_sub(Costs::new(volume, all).reserve().cast_unsigned());
-    let share = (u128::from(extents) * part).checked_div(whole).and_then(|it| it.try_into().ok());
+    let share =
+        (u128::from(extents) * part).checked_div(whole).and_then(|blocks| blocks.try_into().ok());
     let reserve = reserve(volume, replica.oldest.run_blocks).cast_unsigned();
     share.unwrap_or(extents).saturating_add(reserve).min(held)
 }
 
 /// The first held extents, with their lengths.
 fn read_sample(volume: &Volume) -> Vec<(Hold, u64)> {
-    let (mut sample, mut left) = (Vec::new(), RECORDS_MAX);
+    let mut sample = Vec::new();
+    let mut left = RECORDS_MAX;
     let mut each = |key: &[u8], value: &[u8]| {
         // Only an error ends the walk.
         left = left.checked_sub(1).ok_or(Corruption::Bounds)?;
         let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
-        sample.extend(record.hold.map(|hold| (hold, record.held_blocks())));
+        if let Some(hold) = record.hold {
+            sample.push((hold, record.held_blocks()));
+        }
         Ok(())
     };
+
     // A busy leader may overwrite the blocks being read, which only shortens the sample. An
     // unreadable tree is reported as a bad block.
     let _ = volume.newest_root().and_then(|root| volume.each(&root, Tree::Shared, &mut each));

@@ -47,7 +47,8 @@ impl Snapshots {
         &mut self,
         request: impl Fn(&mut AdminConnection<'_>) -> Result<Result<T, ErrorCode>, String>,
     ) -> Result<Result<T, ErrorCode>, Failure> {
-        let (served, mut retries) = (&mut self.served, None);
+        let served = &mut self.served;
+        let mut retries = None;
         let mut known = served.leader;
         loop {
             let mut memory = ScratchRegion::default();
@@ -55,6 +56,7 @@ impl Snapshots {
             let answer = known.take().map_or_else(find, Ok).and_then(|leader| {
                 request(&mut served.connect(&mut memory, &leader)?).map_err(Setback::Retry)
             });
+
             let why = match answer {
                 Ok(Err(ErrorCode::Busy)) => {
                     known = served.leader;
@@ -64,6 +66,7 @@ impl Snapshots {
                 Err(Setback::Final(failure)) => return Err(failure),
                 Err(Setback::Retry(why)) => why,
             };
+
             let retries = retries.get_or_insert_with(|| Retries::begin(&served.volume));
             if !retries.pause(served.leader.is_some()) {
                 return Err(Failure::new(format!(
@@ -111,7 +114,8 @@ impl Snapshots {
     /// Whether the leader is newer than version 0.4.
     pub(crate) fn has_new_leader(&mut self) -> Result<bool, Failure> {
         // The first answer tells what the leader supports.
-        let knows = self.ask(|it| it.space().map(|_| Ok(it.knows(Kind::StoreSchedule))))?;
+        let knows =
+            self.ask(|leader| leader.space().map(|_| Ok(leader.knows(Kind::StoreSchedule))))?;
         knows.map_err(|error| self.rejected(error))
     }
 
@@ -128,9 +132,12 @@ impl Snapshots {
     /// The lower median of the times of all hosts with a mount, or else this host's time.
     pub(crate) fn median_time_s(&mut self) -> Result<i64, Failure> {
         // The first answer tells what the leader supports.
-        let infos = self.ask(|it| it.space().and_then(|_| client_infos(it)).map(Ok))?;
+        let infos = self.ask(|leader| leader.space().and_then(|_| client_infos(leader)).map(Ok))?;
         let infos = infos.map_err(|error| self.rejected(error))?;
-        let clocks = infos.iter().map(|it| (it.host, it.clock_ms.get())).filter(|(_, ms)| *ms > 0);
+
+        // A host counts once, however many mounts it has.
+        let clocks =
+            infos.iter().map(|info| (info.host, info.clock_ms.get())).filter(|(_, ms)| *ms > 0);
         let mut clocks: Vec<_> = clocks.collect::<BTreeMap<_, _>>().into_values().collect();
         clocks.sort_unstable();
         let median = clocks.get(clocks.len().saturating_sub(1) / 2);
@@ -146,10 +153,12 @@ impl Snapshots {
         self.ask(|connection| {
             // The first answer tells what the leader supports.
             connection.space()?;
-            let request = match connection.knows(Kind::ChangeSnapshot) {
-                true => ClientRequest::ChangeSnapshot(change),
-                false if deletes => ClientRequest::DeleteSnapshot(change.era.0.into()),
-                false => return Ok(Err(ErrorCode::BadFeature)),
+            let request = if connection.knows(Kind::ChangeSnapshot) {
+                ClientRequest::ChangeSnapshot(change)
+            } else if deletes {
+                ClientRequest::DeleteSnapshot(change.era.0.into())
+            } else {
+                return Ok(Err(ErrorCode::BadFeature));
             };
             connection.request_with_timeout(ANSWER_MARGIN, &request, |_| Some(()))
         })
@@ -173,7 +182,7 @@ impl Snapshots {
     /// Waits until the space of these deleted snapshots is free.
     pub(crate) fn await_removal(&mut self, old: &[Snapshot]) -> Result<(), Failure> {
         let _waiting = Waiting::on("the deletion; see outrider status");
-        let is_old = |left: &Snapshot| old.iter().any(|it| it.era == left.era);
+        let is_old = |left: &Snapshot| old.iter().any(|deleted| deleted.era == left.era);
         while !old.is_empty() && self.list()?.iter().any(is_old) {
             std::thread::sleep(POLL_INTERVAL);
         }

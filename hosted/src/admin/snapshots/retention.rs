@@ -1,7 +1,7 @@
 //! Which automatic snapshots are kept, and which clones in the history of a replica.
 //!
 //! The hours in their names come in the order of their creation. Each is a reading of some host's
-//! clock, which may have been wrong.
+//! clock, which may have been wrong. See `docs/snapshot-schedule.md`.
 //!
 //! # Invariants
 //!
@@ -80,18 +80,28 @@ fn kept_hours(hours: &[i64], mut left: u8) -> (usize, i64) {
     // One gap may be a jump, but gaps in a row are the schedule.
     let is_regular_gap = |at: usize| {
         let around = &hours[at.saturating_sub(1)..hours.len().min(at + 3)];
-        around.len() > 2 && around.windows(2).all(|it| GAP_HOURS.contains(&(it[1] - it[0])))
+        around.len() > 2 && around.windows(2).all(|pair| GAP_HOURS.contains(&(pair[1] - pair[0])))
     };
-    let (mut end, mut elapsed, mut now) = (hours.len(), 0, i64::MAX);
+
+    let mut end = hours.len();
+    let mut elapsed = 0;
+    let mut now = i64::MAX;
     for (at, hour) in hours.iter().enumerate().rev() {
         let step = if hours[at..end].contains(&(hour + 1)) {
             Some(1)
+        } else if let Some(next) = hours.get(at + 1)
+            && is_regular_gap(at)
+        {
+            Some(next - hour)
         } else {
-            hours.get(at + 1).filter(|_| is_regular_gap(at)).map(|next| next - hour)
+            None
         };
         if let Some(step) = step {
-            (left, end, elapsed) = (left - 1, at + 1, elapsed + step);
+            left -= 1;
+            end = at + 1;
+            elapsed += step;
         }
+
         if left == 0 {
             return (at + 1, now);
         }
@@ -102,12 +112,15 @@ fn kept_hours(hours: &[i64], mut left: u8) -> (usize, i64) {
 
 /// The positions of those that are kept as the first of a day. None after `now` displaces another.
 fn kept_days(hours: &[i64], mut left: u8, now: i64) -> Vec<usize> {
-    let (mut kept, mut later) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    // The hours of the daily snapshots that were kept since a day was last counted.
+    let mut later = Vec::new();
     for (at, hour) in hours.iter().enumerate().rev() {
         let midnight = hour - hour % DAY_HOURS;
         if !is_daily(hours, at) {
             continue;
         }
+
         if later.iter().any(|next| (midnight..=*hour).contains(&(next - DAY_HOURS))) {
             left -= 1;
             later.clear();
@@ -115,8 +128,11 @@ fn kept_days(hours: &[i64], mut left: u8, now: i64) -> Vec<usize> {
         if left == 0 {
             break;
         }
+
         kept.push(at);
-        later.extend((*hour <= now).then_some(*hour));
+        if *hour <= now {
+            later.push(*hour);
+        }
     }
     kept
 }

@@ -1,5 +1,8 @@
 //! The schedule of the automatic snapshots that a volume stores, and the results of its runs.
 //!
+//! All hosts must keep the same snapshots, so the rules are in the volume's admin block. See
+//! `docs/snapshot-schedule.md`.
+//!
 //! # Invariants
 //!
 //! * The admin block can be lost, and a leader of version 0.4 does not write it. The defaults would
@@ -52,11 +55,12 @@ pub(crate) fn parse_days(text: &str) -> Result<u8, &'static str> {
 
 /// Parses a count, or the time that so many periods take.
 fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
-    let time_s = outrider_hosted::duration::seconds(text)
-        .ok()
-        .filter(|_| text.ends_with(char::is_alphabetic));
-    let periods = time_s.map(i64::from).filter(|it| it % period_s == 0).map(|it| it / period_s);
-    let count = periods.map_or(text.parse().ok(), |it| it.try_into().ok());
+    let has_unit = text.ends_with(char::is_alphabetic);
+    let time_s = outrider_hosted::duration::seconds(text).ok().map(i64::from);
+    let count = match time_s {
+        Some(time_s) if has_unit && time_s % period_s == 0 => (time_s / period_s).try_into().ok(),
+        Some(_) | None => text.parse().ok(),
+    };
     count.ok_or("give a count up to 255, or that many hours or days, as in 48h or 30d")
 }
 
@@ -75,12 +79,12 @@ impl MinFree {
             return size::parse(text).map(MinFree::Bytes);
         }
         let percent = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
-        let percent = percent.filter(|it| *it == 0.0 || (0.0001..=99.0).contains(it));
-        let share = percent.map(|it| MinFree::Share((it * PPM_PER_PERCENT).round() as u32));
+        let percent = percent.filter(|value| *value == 0.0 || (0.0001..=99.0).contains(value));
+        let share = percent.map(|value| MinFree::Share((value * PPM_PER_PERCENT).round() as u32));
         share.ok_or_else(|| "give a percentage from 0% to 99%, or a size such as 10G".to_owned())
     }
 
-    /// The same in blocks, on a volume of this many.
+    /// The space in blocks, on a volume of this many.
     pub(crate) fn blocks(self, volume_blocks: u64) -> i64 {
         match self {
             MinFree::Share(ppm) => {
@@ -176,13 +180,15 @@ impl Schedule {
         self.0.since_s != 0
     }
 
-    /// The same, or without a schedule that under which the newest of these snapshots was created.
+    /// This schedule if it is set, or else the one under which the newest automatic snapshot was
+    /// created.
     pub(crate) fn or_recovered(mut self, all: &[Snapshot], now_s: i64) -> Schedule {
-        let mut own = all.iter().rev().filter(|it| hour_of(it.spec.name).is_some());
+        let mut own = all.iter().rev().filter(|snapshot| hour_of(snapshot.spec.name).is_some());
         if !self.is_set()
-            && let Some((rules, it)) = own.find_map(|it| Some((Rules::of(it)?, it)))
+            && let Some((rules, newest)) =
+                own.find_map(|snapshot| Some((Rules::of(snapshot)?, snapshot)))
         {
-            self.replace(rules, &it.spec.views()[1..], now_s);
+            self.replace(rules, &newest.spec.views()[1..], now_s);
         }
         self
     }
@@ -209,7 +215,8 @@ impl Schedule {
             self.0.since_s = now_s.max(1).into();
         }
         let record = &mut self.0;
-        (record.hourly, record.daily) = (rules.hourly, rules.daily);
+        record.hourly = rules.hourly;
+        record.daily = rules.daily;
         record.private = rules.is_private.into();
         (record.min_free_ppm, record.min_free_bytes) = match rules.min_free {
             MinFree::Share(ppm) => (ppm.into(), 0.into()),
@@ -235,11 +242,16 @@ impl Schedule {
     /// Notes that the snapshots of these hours are deleted for space.
     pub(crate) fn note_early(&mut self, hours: &[i64], now_s: i64) {
         if self.early_deletions(now_s).is_none() {
-            (self.0.early_count, self.0.early_hours) = Default::default();
+            self.0.early_count = 0.into();
+            self.0.early_hours = Default::default();
         }
-        let (known, record) = (self.0.early_hours, &mut self.0);
+
+        let known = self.0.early_hours;
+        let record = &mut self.0;
         // Another host may have noted them.
-        for hour in hours.iter().map(|it| (*it as u32).into()).filter(|it| !known.contains(it)) {
+        for hour in
+            hours.iter().map(|hour| (*hour as u32).into()).filter(|hour| !known.contains(hour))
+        {
             record.early_hours.rotate_right(1);
             record.early_hours[0] = hour;
             record.early_count = record.early_count.get().saturating_add(1).into();
@@ -249,12 +261,16 @@ impl Schedule {
 
     /// The deletions for space in words, if the last was within a day.
     pub(crate) fn early_deletions(&self, now_s: i64) -> Option<String> {
-        let (count, last_s) = (self.0.early_count.get(), self.0.early_s.get());
-        let hours = self.0.early_hours.into_iter().rev().filter(|it| *it != 0);
-        let names = Vec::from_iter(hours.map(|it| name_of(it.get().into()).as_str().to_owned()));
+        let count = self.0.early_count.get();
+        let last_s = self.0.early_s.get();
+        let hours = self.0.early_hours.into_iter().rev().filter(|hour| *hour != 0);
+        let names =
+            Vec::from_iter(hours.map(|hour| name_of(hour.get().into()).as_str().to_owned()));
         let more = if names.len() < count as usize { "..., " } else { "" };
+
         (count > 0 && now_s.abs_diff(last_s) < (DAY_HOURS * HOUR_S).cast_unsigned()).then(|| {
-            let (count, last) = (plural(count, "snapshot"), show_time(last_s));
+            let count = plural(count, "snapshot");
+            let last = show_time(last_s);
             format!("{count} ({more}{}), last at {last}", names.join(", "))
         })
     }
@@ -264,7 +280,9 @@ impl Schedule {
         if !self.is_set() {
             return "none".to_owned();
         }
-        let (mut text, mut paths) = (self.rules().to_string(), Paths::new(device));
+
+        let mut text = self.rules().to_string();
+        let mut paths = Paths::new(device);
         for dir in self.views() {
             let path = paths.of(dir).map_or_else(|| format!("(inode {})", dir.0), plain);
             text.extend([" --at ", &path]);

@@ -1,5 +1,9 @@
 //! What snapshots cost: the blocks that they hold, and the reserve of the newest.
 //!
+//! A block returns only when all snapshots that hold it are deleted, so no snapshot has a size of
+//! its own. This module finds what a set of them frees, and the smallest set that frees enough.
+//! See `docs/internals/storage/snapshots.md`.
+//!
 //! # Invariants
 //!
 //! * The snapshots that hold a block are consecutive. So a deletion frees the sum of what each of
@@ -31,8 +35,9 @@ pub(crate) struct Costs {
 impl Costs {
     /// The reserves of these snapshots.
     pub(crate) fn new(volume: &Super, all: &[Snapshot]) -> Costs {
-        let holding = all.iter().filter(|it| it.is_holding());
-        let reserves = holding.map(|it| (it.era, reserve(volume, it.run_blocks))).collect();
+        let holding = all.iter().filter(|snapshot| snapshot.is_holding());
+        let reserves =
+            holding.map(|snapshot| (snapshot.era, reserve(volume, snapshot.run_blocks))).collect();
         Costs { reserves, held: BTreeMap::new() }
     }
 
@@ -41,14 +46,17 @@ impl Costs {
         self.read_extents(volume, 0)
     }
 
-    /// The same for only the blocks in extents of at `least` this length.
+    /// Adds only the held blocks in extents of at `least` this length.
     pub(crate) fn read_extents(&mut self, volume: &Volume, least: u64) -> Result<(), Failure> {
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
             let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
             let blocks = record.held_blocks().cast_signed();
-            let hold = record.hold.filter(|_| record.extent.len() >= least);
-            hold.iter().for_each(|it| self.add_held(it.birth, it.death, blocks));
+            if let Some(hold) = record.hold
+                && record.extent.len() >= least
+            {
+                self.add_held(hold.birth, hold.death, blocks);
+            }
             Ok(())
         })
     }
@@ -73,21 +81,23 @@ impl Costs {
     }
 
     fn reserve_before(&self, end: usize) -> i64 {
-        self.reserves[..end].last().map_or(0, |it| it.1)
+        self.reserves[..end].last().map_or(0, |(_, reserve)| *reserve)
     }
 
     fn holders(&self, (birth, death): (Era, Era)) -> Range<usize> {
         let [start, end] =
-            [birth, death].map(|era| self.reserves.partition_point(|it| it.0 <= era));
+            [birth, death].map(|era| self.reserves.partition_point(|(other, _)| *other <= era));
         start..end.max(start)
     }
 
     /// Removes these snapshots, and returns what that frees. That is negative if it leaves a
     /// snapshot with a larger reserve as the newest.
     pub(crate) fn remove(&mut self, eras: &[Era]) -> i64 {
-        let total = |it: &Costs| it.held.values().sum::<i64>() + it.reserve();
+        let total = |costs: &Costs| costs.held.values().sum::<i64>() + costs.reserve();
         let before = total(self);
-        self.reserves.retain(|it| !eras.contains(&it.0));
+
+        // Blocks that have no holder left are not added again.
+        self.reserves.retain(|(era, _)| !eras.contains(era));
         for ((birth, death), blocks) in std::mem::take(&mut self.held) {
             self.add_held(birth, death, blocks);
         }
@@ -101,22 +111,24 @@ impl Costs {
 
     /// The same costs if the reserve stays as it is, because a new snapshot will need it.
     pub(crate) fn without_reserves(&self) -> Costs {
-        let reserves = self.reserves.iter().map(|it| (it.0, 0)).collect();
+        let reserves = self.reserves.iter().map(|(era, _)| (*era, 0)).collect();
         Costs { reserves, held: self.held.clone() }
     }
 
     /// The snapshots whose deletion frees at least `goal` blocks, if any do. It takes the fewest of
     /// the last class, then the fewest of the one before, and so on.
     pub(crate) fn choose(&self, classes: &[Vec<Era>], goal: i64) -> Option<Vec<Era>> {
-        let (gains, mut chosen) = (self.gains(), Vec::new());
+        let gains = self.gains();
+        let mut chosen = Vec::new();
         for (rank, class) in classes.iter().enumerate().rev() {
+            // Earlier classes and the chosen snapshots cost nothing. All others must stay.
             let cheaper = [classes[..rank].concat(), chosen.clone()].concat();
-            let price = |(era, _): &(Era, i64)| match class.contains(era) {
-                true => Some(1),
-                false => cheaper.contains(era).then_some(0),
+            let price = |(era, _): &(Era, i64)| {
+                if class.contains(era) { Some(1) } else { cheaper.contains(era).then_some(0) }
             };
-            let positions =
-                cheapest(&gains, &Vec::from_iter(self.reserves.iter().map(price)), goal)?;
+            let prices = Vec::from_iter(self.reserves.iter().map(price));
+
+            let positions = cheapest(&gains, &prices, goal)?;
             let eras = positions.into_iter().map(|at| self.reserves[at].0);
             chosen.extend(eras.filter(|era| class.contains(era)));
         }
@@ -132,6 +144,9 @@ impl Costs {
             let holders = self.holders(*eras);
             gains[holders.start][holders.end] += blocks;
         }
+
+        // A range also frees what the ranges in it free. One that includes the newest snapshot
+        // changes the reserve.
         for start in (0..count).rev() {
             gains[start][count] += self.reserves[start].1 - self.reserve_before(start);
             for end in start + 1..=count {
@@ -158,9 +173,13 @@ fn cheapest(gains: &[Vec<i64>], prices: &[Option<usize>], goal: i64) -> Option<V
     let mut budget = (0..=prices.iter().flatten().sum()).find(|&budget| {
         best.push(vec![(0, count, 0); count + 2]);
         for start in (0..count).rev() {
-            let (mut top, mut left) = ((best[budget][start + 1].0, start, budget), budget);
+            // Either `start` is left out, or all from there to some `end` are taken.
+            let mut top = (best[budget][start + 1].0, start, budget);
+            let mut left = budget;
             for end in start + 1..=count {
-                let Some(rest) = prices[end - 1].and_then(|it| left.checked_sub(it)) else { break };
+                let Some(rest) = prices[end - 1].and_then(|price| left.checked_sub(price)) else {
+                    break;
+                };
                 left = rest;
                 top = top.max((gains[start][end] + best[left][end + 1].0, end, left));
             }
@@ -168,11 +187,15 @@ fn cheapest(gains: &[Vec<i64>], prices: &[Option<usize>], goal: i64) -> Option<V
         }
         best[budget][0].0 >= goal
     })?;
-    let (mut chosen, mut start) = (Vec::new(), 0);
+
+    // Follow the choices of the first budget that reaches the goal.
+    let mut chosen = Vec::new();
+    let mut start = 0;
     while start < count {
         let (_, end, left) = best[budget][start];
         chosen.extend(start..end);
-        (start, budget) = (end + 1, left);
+        start = end + 1;
+        budget = left;
     }
     Some(chosen)
 }

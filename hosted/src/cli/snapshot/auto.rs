@@ -1,5 +1,8 @@
 //! `outrider snapshot auto`: its options, and what they do to the stored schedule.
 //!
+//! The same command sets the schedule and runs it, so a timer or a mistyped option could shorten
+//! the history. A *view* is a directory that shows the snapshots. See `docs/snapshot-schedule.md`.
+//!
 //! # Invariants
 //!
 //! * An omitted option never shortens the history, or makes snapshots public.
@@ -76,9 +79,11 @@ struct Change {
 
 impl Options {
     pub(super) fn run(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
-        let (old, all) = (Schedule::read(&snapshots.volume()?)?, snapshots.list()?);
+        let old = Schedule::read(&snapshots.volume()?)?;
+        let all = snapshots.list()?;
         let before = old.or_recovered(&all, now_s()).rules();
         let blocks = snapshots.served.volume.blocks();
+
         let Rules { hourly, daily, min_free, .. } = self.rules(before, blocks);
         if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
             let what = format!(
@@ -115,9 +120,10 @@ impl Options {
                 Request { dry_run: self.dry_run, once: self.once, timeout_s: self.how.timeout };
             let run = Run::new(request, snapshots, new.rules(), new.views(), token);
             run.and_then(|run| run.finish(before)).map_err(|failure| {
-                match is_asked && !self.dry_run {
-                    true => Failure { what: failure.what + NOT_STORED, ..failure },
-                    false => failure,
+                if is_asked && !self.dry_run {
+                    Failure { what: failure.what + NOT_STORED, ..failure }
+                } else {
+                    failure
                 }
             })?;
         }
@@ -125,7 +131,9 @@ impl Options {
         if is_change {
             self.change_schedule(snapshots, (&old, new), edit)?;
         }
-        self.describe_kept(new.rules()).inspect(|kept| log::notice(kept));
+        if let Some(kept) = self.describe_kept(new.rules()) {
+            log::notice(&kept);
+        }
         Ok(())
     }
 
@@ -152,39 +160,39 @@ impl Options {
 
     /// Names the omitted options that have not returned to their defaults, and how to ask for that.
     fn describe_kept(&self, rules: Rules) -> Option<String> {
-        let usual = Rules::DEFAULT;
-        let pair = |name: &str, is_omitted: bool, [kept, default]: [String; 2]| {
-            (is_omitted && kept != default)
-                .then(|| [kept, default].map(|value| format!("{name} {value}")))
-        };
-        let is_private = rules.is_private && !self.how.private;
-        let (kept, defaults): (Vec<_>, Vec<_>) = [
-            pair(
-                "--hourly",
-                self.hourly.is_none(),
-                [rules.hourly, usual.hourly].map(|count| count.to_string()),
-            ),
-            pair(
-                "--daily",
-                self.daily.is_none(),
-                [rules.daily, usual.daily].map(|count| count.to_string()),
-            ),
-            pair(
-                "--min-free",
-                self.min_free.is_none(),
-                [rules.min_free, usual.min_free].map(|free| free.to_string()),
-            ),
-            is_private.then(|| ["--private", "--public"].map(String::from)),
-        ]
-        .into_iter()
-        .flatten()
-        .map(<(String, String)>::from)
-        .unzip();
+        if !self.replaces_rules() {
+            return None;
+        }
 
-        (self.replaces_rules() && !kept.is_empty()).then(|| {
-            let (kept, defaults) = (kept.join(" "), defaults.join(" "));
-            format!("the schedule keeps {kept}; to return to the defaults, add {defaults}")
-        })
+        let usual = Rules::DEFAULT;
+        let mut kept = Vec::new();
+        let mut defaults = Vec::new();
+        let mut compare = |option: &str, value: String, default: String| {
+            if value != default {
+                kept.push(format!("{option} {value}"));
+                defaults.push(format!("{option} {default}"));
+            }
+        };
+        if self.hourly.is_none() {
+            compare("--hourly", rules.hourly.to_string(), usual.hourly.to_string());
+        }
+        if self.daily.is_none() {
+            compare("--daily", rules.daily.to_string(), usual.daily.to_string());
+        }
+        if self.min_free.is_none() {
+            compare("--min-free", rules.min_free.to_string(), usual.min_free.to_string());
+        }
+        if rules.is_private && !self.how.private {
+            kept.push("--private".to_owned());
+            defaults.push("--public".to_owned());
+        }
+        if kept.is_empty() {
+            return None;
+        }
+
+        let kept = kept.join(" ");
+        let defaults = defaults.join(" ");
+        Some(format!("the schedule keeps {kept}; to return to the defaults, add {defaults}"))
     }
 
     /// Applies the options to a schedule.
@@ -197,8 +205,12 @@ impl Options {
         let Change { added, removed, volume_blocks } = change;
         let mut views = Vec::new();
         for dir in schedule.views().iter().chain(added).filter(|dir| !removed.contains(dir)) {
-            views.extend((!views.contains(dir)).then_some(dir));
+            if !views.contains(dir) {
+                views.push(*dir);
+            }
         }
+
+        // The oldest directories make room for those that this command names.
         while views.len() >= VIEWS_MAX
             && let Some(oldest) = views.iter().position(|dir| !added.contains(dir))
         {
@@ -214,13 +226,13 @@ impl Options {
         (old, mut new): (&Schedule, Schedule),
         edit: impl Fn(&mut Schedule),
     ) -> Result<(), Failure> {
-        let verb = match self.dry_run {
-            true => "would change",
-            false if let Some(stored) = store(snapshots, edit)? => {
-                new = stored;
-                "changes"
-            }
-            false => "cannot be stored by a leader of version 0.4, so only this run changes it",
+        let verb = if self.dry_run {
+            "would change"
+        } else if let Some(stored) = store(snapshots, edit)? {
+            new = stored;
+            "changes"
+        } else {
+            "cannot be stored by a leader of version 0.4, so only this run changes it"
         };
 
         let [old, new] = [old, &new].map(|schedule| schedule.show(&snapshots.served.device));
@@ -239,13 +251,21 @@ impl Options {
             log::warn(&failure.what);
             Ok(())
         })?;
-        let named = self.no_at.iter().map(|dir| live_directory(snapshots, dir));
-        let named = named.filter_map(|it| it.inspect_err(|it| log::warn(&it.what)).ok());
-        let (mut removed, mut paths) =
-            (Vec::from_iter(named), Paths::new(&snapshots.served.device));
+
+        let mut removed = Vec::new();
+        for dir in &self.no_at {
+            match live_directory(snapshots, dir) {
+                Ok(ino) => removed.push(ino),
+                Err(failure) => log::warn(&failure.what),
+            }
+        }
         added.retain(|dir| *dir != ROOT && !removed.contains(dir));
+
         // A directory that is in no snapshot yet may not be committed.
-        let is_known = |dir: &Ino| all.iter().any(|it| is_ready(it) && it.view_of(*dir).is_some());
+        let is_known = |dir: &Ino| {
+            all.iter().any(|snapshot| is_ready(snapshot) && snapshot.view_of(*dir).is_some())
+        };
+        let mut paths = Paths::new(&snapshots.served.device);
         for dir in old.views().into_iter().filter(is_known) {
             if paths.exists(dir) == Some(false) {
                 log::warn(&format!(

@@ -37,13 +37,17 @@ impl Options {
     /// `outrider snapshot create`.
     pub(super) fn run(&self, mut named: Named) -> Result<(), Failure> {
         let (mut snapshots, name) = named.open()?;
-        let (views, token) = (self.views(&snapshots, Err)?, u64::from_le_bytes(random()?));
+        let views = self.views(&snapshots, Err)?;
+        let token = u64::from_le_bytes(random()?);
         if !create(&mut snapshots, (name, token), &views, self.private, self.timeout)? {
             return Err(Failure::new(format!(
                 "the snapshot {name:?} exists already; choose another name, or delete it"
             )));
         }
-        let (dir, views) = (named.path().clone(), named.path().join(DIRECTORY_NAME));
+
+        // If the path is a subdirectory, the user may look for the snapshot there.
+        let dir = named.path().clone();
+        let views = dir.join(DIRECTORY_NAME);
         let is_elsewhere = move || dir.is_dir() && !views.join(name.as_str()).exists();
         if self.at.is_empty() && with_timeout(LOOKUP_TIMEOUT, is_elsewhere).unwrap_or(false) {
             let dir = named.path().display();
@@ -63,13 +67,17 @@ impl Options {
     ) -> Result<Vec<Ino>, Failure> {
         let mut views = Vec::new();
         for dir in &self.at {
-            live_directory(snapshots, dir).map(|it| views.push(it)).or_else(on_bad)?;
+            match live_directory(snapshots, dir) {
+                Ok(ino) => views.push(ino),
+                Err(failure) => on_bad(failure)?,
+            }
         }
+
         for dir in self.at.iter().chain(&snapshots.mounted) {
             let entry = dir.join(DIRECTORY_NAME);
             let what =
                 format!("{} exists, and would hide the snapshot; rename it", entry.display());
-            let is_taken = move || entry.symlink_metadata().is_ok_and(|it| is_live(&it));
+            let is_taken = move || entry.symlink_metadata().is_ok_and(|stat| is_live(&stat));
             if with_timeout(LOOKUP_TIMEOUT, is_taken).unwrap_or(false) {
                 on_bad(Failure::new(what))?;
             }

@@ -1,5 +1,8 @@
 //! `outrider snapshot diff`.
 //!
+//! The command reads both snapshots from the device, and nothing keeps them from being deleted
+//! meanwhile. Their blocks may then have other contents. See `docs/snapshot-diff.md`.
+//!
 //! # Invariants
 //!
 //! * Nothing is printed unless all was read, and both snapshots still existed after that.
@@ -45,9 +48,13 @@ impl Options {
         let lookups = Lookups::open(&Target::find(path)?.device, None)?;
         let all = ready(&lookups.volume)?;
         let both = [find(&all, self.old)?, find(&all, self.new)?];
-        let (report, left) = (self.compare(&lookups, &both), ready(&lookups.volume)?);
-        let identity = |it: &Snapshot| (it.era, it.manifest);
-        match both.iter().find(|it| left.iter().all(|left| identity(left) != identity(it))) {
+
+        // A deletion may be why the comparison has failed, so it is reported first.
+        let report = self.compare(&lookups, &both);
+        let left = ready(&lookups.volume)?;
+        let identity = |snapshot: &Snapshot| (snapshot.era, snapshot.manifest);
+        let is_gone = |read: &&Snapshot| left.iter().all(|other| identity(other) != identity(read));
+        match both.iter().find(is_gone) {
             Some(gone) => Err(Failure::new(format!(
                 "the snapshot {:?} was deleted meanwhile; outrider snapshot hold prevents that",
                 gone.spec.name
@@ -58,22 +65,28 @@ impl Options {
     }
 
     fn compare(&self, lookups: &Lookups, both: &[Snapshot; 2]) -> Result<Vec<u8>, Failure> {
-        let [old, new] = both.map(|it| lookups.manifest(&it.manifest, Tree::SnapshotManifest));
-        let (both, mut changes) = ([&old?, &new?], Changes::default());
+        let [old, new] =
+            both.map(|snapshot| lookups.manifest(&snapshot.manifest, Tree::SnapshotManifest));
+        let manifests = [&old?, &new?];
+
+        let mut changes = Changes::default();
         let inodes = Key::inode(Ino(0))..=Key::inode(Ino(u64::MAX));
-        lookups.diff(both, inodes, |key, values| changes.add(key, values))?;
-        let (changes, [old, new]) = (changes.finish(), both.map(|it| Paths::new(lookups, it)));
+        lookups.diff(manifests, inodes, |key, values| changes.add(key, values))?;
+        let changes = changes.finish();
+
+        let [old, new] = manifests.map(|manifest| Paths::new(lookups, manifest));
         if self.null {
             return paths_to_copy(&changes, new);
         }
+
         let lines = lines(&changes, old, new)?;
-        Ok(Vec::from(match self.json {
-            true => {
-                let entries = Vec::from_iter(lines.iter().map(|it| format!("\n  {}", value(it))));
-                format!("{{\"changes\": [{}\n]}}\n", entries.join(","))
-            }
-            false => lines.iter().map(text).collect(),
-        }))
+        let report = if self.json {
+            let entries = Vec::from_iter(lines.iter().map(|line| format!("\n  {}", value(line))));
+            format!("{{\"changes\": [{}\n]}}\n", entries.join(","))
+        } else {
+            lines.iter().map(text).collect()
+        };
+        Ok(report.into_bytes())
     }
 }
 
@@ -100,7 +113,7 @@ fn value((path, kind, ino): &Line) -> Value {
         "ino": ino.0,
         "path": String::from_utf8_lossy(path),
         "path_bytes": Some(path).filter(is_invalid),
-        "old_path": old.map(|it| String::from_utf8_lossy(it)),
+        "old_path": old.map(|bytes| String::from_utf8_lossy(bytes)),
         "old_path_bytes": old.filter(is_invalid),
     })
 }

@@ -48,7 +48,10 @@ pub(super) fn hold(
 ) -> Result<(), Failure> {
     let (mut snapshots, name) = named.open()?;
     let snapshot = snapshots.find(name)?;
-    if let Some(deleter) = deleter(&snapshot).filter(|_| !(is_driver && name.is_temporary())) {
+    let is_drivers_own = is_driver && name.is_temporary();
+    if let Some(deleter) = deleter(&snapshot)
+        && !is_drivers_own
+    {
         let at = snapshots.mounted.as_deref().unwrap_or(Path::new("MOUNT")).display();
         return Err(Failure::new(format!(
             "the snapshot {name:?} cannot be held, because {deleter} deletes it. To keep its \
@@ -73,7 +76,9 @@ pub(super) fn hold(
     } else {
         log::notice(&format!("{name} is {}", show_hold(until_s)));
     }
-    time.and_then(|time| time.doubt.as_deref()).inspect(|doubt| log::warn(doubt));
+    if let Some(doubt) = time.and_then(|time| time.doubt.as_deref()) {
+        log::warn(doubt);
+    }
     Ok(())
 }
 
@@ -85,6 +90,7 @@ pub(super) fn release(mut named: Named) -> Result<(), Failure> {
         0 => log::notice(&format!("{} has no hold", name.as_str())),
         _ => change(&mut snapshots, &snapshot, SnapshotAction::Release, 0)?,
     }
+
     if let Some(replica) = kept_for(&snapshot) {
         log::notice(&format!(
             "{} stays, and keeps its space, until the replica {replica:?} is updated; see outrider \

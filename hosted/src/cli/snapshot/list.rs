@@ -43,49 +43,59 @@ fn state_name(state: SnapshotState) -> &'static str {
 
 fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failure> {
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
-    let (all, held) = (snapshots.list()?, bytes(snapshots.space()?.blocks_held));
-    let (volume, holds) = (snapshots.volume()?, Holds::query(&mut snapshots)?);
+    let all = snapshots.list()?;
+    let held = bytes(snapshots.space()?.blocks_held);
+    let volume = snapshots.volume()?;
+    let holds = Holds::query(&mut snapshots)?;
+
+    // The list is shown even if the costs or the schedule cannot be read.
     let warn = |failure: &Failure| log::warn(&failure.what);
     let mut costs = Costs::new(&volume.super_block, &all);
     let costs = costs.read_held(&volume).inspect_err(warn).is_ok().then_some(costs);
-    let frees = |it: &Snapshot| Some(bytes(costs.as_ref()?.freed_by(&[it.era]).max(0) as u64));
+    let frees = |snapshot: &Snapshot| {
+        let blocks = costs.as_ref()?.freed_by(&[snapshot.era]);
+        Some(bytes(blocks.max(0) as u64))
+    };
     let schedule = Schedule::read(&volume).inspect_err(warn).ok().filter(Schedule::is_set);
+
     if is_json {
-        let entries = all.iter().map(|it| {
+        let entries = all.iter().map(|snapshot| {
             json!({
-                "name": it.spec.name.as_str(),
-                "id": it.era.0,
-                "state": state_name(it.state),
-                "created": it.spec.time_s,
-                "private": it.spec.is_private,
-                "views": Vec::from_iter(it.spec.views().iter().map(|dir| dir.0)),
-                "seq": it.seq_stable.0,
-                "bytes_exclusive": frees(it),
-                "hold": holds.until_s(it).is_some(),
-                "hold_until": holds.until_s(it).filter(|it| *it != HOLD_FOREVER_S),
-                "mounts": holds.mounts(it),
-                "replica": it.spec.replica(),
+                "name": snapshot.spec.name.as_str(),
+                "id": snapshot.era.0,
+                "state": state_name(snapshot.state),
+                "created": snapshot.spec.time_s,
+                "private": snapshot.spec.is_private,
+                "views": Vec::from_iter(snapshot.spec.views().iter().map(|dir| dir.0)),
+                "seq": snapshot.seq_stable.0,
+                "bytes_exclusive": frees(snapshot),
+                "hold": holds.until_s(snapshot).is_some(),
+                "hold_until": holds.until_s(snapshot).filter(|end_s| *end_s != HOLD_FOREVER_S),
+                "mounts": holds.mounts(snapshot),
+                "replica": snapshot.spec.replica(),
             })
         });
         return Ok(Some(json!({
             "device": snapshots.served.device.display().to_string(),
             "bytes_held": held,
-            "schedule": schedule.map(|it| it.value()),
+            "schedule": schedule.map(|schedule| schedule.value()),
             "snapshots": Vec::from_iter(entries),
         })));
     }
+
     let mut rows = vec![output::heading(["NAME", "CREATED", "FREES", "STATE"])];
-    rows.extend(all.iter().map(|it| {
-        let private = if it.spec.is_private { ", private" } else { "" };
-        let hold = holds.describe(it).map(|why| format!(", {why}")).unwrap_or_default();
-        let replica = it.spec.replica().map(|name| format!(", for the replica {name}"));
-        vec![
-            it.spec.name.as_str().to_owned(),
-            show_time(it.spec.time_s),
-            frees(it).map_or("-".to_owned(), size::show),
-            [state_name(it.state), private, &replica.unwrap_or_default(), &hold].concat(),
-        ]
-    }));
+    for snapshot in &all {
+        let private = if snapshot.spec.is_private { ", private" } else { "" };
+        let hold = holds.describe(snapshot).map(|why| format!(", {why}")).unwrap_or_default();
+        let replica = snapshot.spec.replica().map(|name| format!(", for the replica {name}"));
+        rows.push(vec![
+            snapshot.spec.name.as_str().to_owned(),
+            show_time(snapshot.spec.time_s),
+            frees(snapshot).map_or("-".to_owned(), size::show),
+            [state_name(snapshot.state), private, &replica.unwrap_or_default(), &hold].concat(),
+        ]);
+    }
+
     let mut text = String::new();
     if all.is_empty() {
         text += "no snapshots\n";

@@ -23,22 +23,27 @@ pub(super) fn run(
             "only root can mount a snapshot; read it in .snapshots".to_owned(),
         ));
     }
+
     let view = snapshots.find(name)?.view_of(ROOT).expect("a verified snapshot has this view");
     let mut options = format!("snaproot={},nosuid", view.top().0);
     if view.is_private {
         options += ",noallow_other";
     }
-    options.extend(snapshots.mounted.as_deref().map(subdir_option).transpose()?);
+    if let Some(mounted) = &snapshots.mounted {
+        options += &subdir_option(mounted)?;
+    }
+
     // The feature cannot be disabled, so these mistakes are found first.
     check_fuse()?;
     let failed = |error| system_error(dir, "mount at", &error);
     let at = mount_point(dir).map_err(failed)?;
-    if mounts().map_err(failed)?.iter().any(|it| it.is_outrider() && it.path == at) {
+    if mounts().map_err(failed)?.iter().any(|mount| mount.is_outrider() && mount.path == at) {
         return Err(Failure::new(format!(
             "a volume or a snapshot is already mounted at {}; unmount it, or give another path",
             dir.display()
         )));
     }
+
     snapshots.enable_holds()?;
     let mut arguments =
         ["mount", "--background", "-o", &options, "--"].map(OsString::from).to_vec();
@@ -49,10 +54,11 @@ pub(super) fn run(
 /// The option, if one is needed, for the directory of the volume that is mounted at `at`.
 fn subdir_option(at: &Path) -> Result<String, Failure> {
     let table = mounts().map_err(|error| system_error(at, "find the mount of", &error))?;
-    let root = containing_mount(&table, at).and_then(|it| {
-        it.root.strip_prefix(if it.is_one_snapshot() { SNAPSHOT_ROOT } else { "/" }).ok()?.to_str()
+    let root = containing_mount(&table, at).and_then(|mount| {
+        let top = if mount.is_one_snapshot() { SNAPSHOT_ROOT } else { "/" };
+        mount.root.strip_prefix(top).ok()?.to_str()
     });
-    match root.filter(|it| !it.contains('"')) {
+    match root.filter(|root| !root.contains('"')) {
         Some("") => Ok(String::new()),
         Some(root) => Ok(format!(",subdir=\"{root}\"")),
         None => Err(Failure::new(format!(

@@ -20,7 +20,8 @@ impl Named {
     /// The path, without the name that it may have included.
     pub(super) fn path(&mut self) -> &mut PathBuf {
         if let (None, Some((path, name))) = (self.name, split(&self.path)) {
-            (self.path, self.name) = (path, Some(name));
+            self.path = path;
+            self.name = Some(name);
         }
         &mut self.path
     }
@@ -34,12 +35,17 @@ impl Named {
 
 /// Splits `PATH/.snapshots/NAME` or `PATH@NAME`.
 fn split(path: &Path) -> Option<(PathBuf, SnapshotName)> {
-    let (parent, last) = (path.parent()?, path.file_name()?.to_str()?);
-    let (path, name) = match parent.ends_with(DIRECTORY_NAME) {
-        true => (parent.with_file_name("."), last),
-        false => last.split_once('@').map(|(last, name)| (parent.join(last), name))?,
+    let parent = path.parent()?;
+    let last = path.file_name()?.to_str()?;
+    let (path, name) = if parent.ends_with(DIRECTORY_NAME) {
+        (parent.with_file_name("."), last)
+    } else {
+        let (dir, name) = last.split_once('@')?;
+        (parent.join(dir), name)
     };
-    Some((path, SnapshotName::new(name)?)).filter(|(path, _)| !path.as_os_str().is_empty())
+
+    let name = SnapshotName::new(name)?;
+    (!path.as_os_str().is_empty()).then_some((path, name))
 }
 
 /// Parses a name, to which a shell's completion may have added a slash.

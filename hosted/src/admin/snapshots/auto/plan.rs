@@ -1,5 +1,11 @@
 //! The decisions of `auto`, as functions of what it has measured. Sizes are in blocks.
 //!
+//! Snapshots hold space that writers may need, but an operator needs old ones to undo an accident.
+//! A snapshot *expires* when the rules no longer keep it. A deletion before that, for lack of
+//! space, is *early*, and its *goal* is the number of blocks that it must free. The *fallback* is
+//! the snapshot from before any accident that may still be unnoticed. See
+//! `docs/snapshot-schedule.md`.
+//!
 //! # Invariants
 //!
 //! * Only automatic snapshots that are not `protected` are deleted.
@@ -54,7 +60,7 @@ pub(super) struct Plan {
     pub(super) own: Vec<(Era, i64)>,
     /// The number of the other snapshots.
     pub(super) others: usize,
-    /// Those that have a hold or are mounted.
+    /// The snapshots that have a hold or are mounted.
     pub(super) protected: Vec<Era>,
     pub(super) costs: Costs,
     /// Negative while the volume's reserves are in use.
@@ -87,25 +93,30 @@ impl Plan {
 
     /// Whether space is missing. Only then does a step depend on the held blocks.
     pub(super) fn is_short(&self) -> bool {
-        let wanted =
-            self.min_free.max(FULL).max(self.archiver_free.max(self.failing_below).unwrap_or(0));
+        let for_writers = self.archiver_free.max(self.failing_below).unwrap_or(0);
+        let wanted = self.min_free.max(FULL).max(for_writers);
         self.min_free > 0 && (self.free_after() < wanted || self.long_shortage.is_some())
     }
 
+    /// The next step. Expired snapshots are deleted first only if space or slots are missing.
     pub(super) fn next(&self) -> Step {
         let usual = if self.is_due() { Step::Create } else { Step::Done };
         if !self.is_short() && self.own.len() + self.others < COUNT_HIGH {
             return usual;
         }
-        if let old @ [_, ..] = &self.expired()[..] {
-            return Step::Delete(old.to_vec(), Reason::Expired);
+
+        let expired = self.expired();
+        if !expired.is_empty() {
+            return Step::Delete(expired, Reason::Expired);
         }
         if !self.is_short() {
             return usual;
         }
+
         let after = self.free_after();
         // Above its watermark the archiver releases files, which a snapshot does not prevent.
-        let delays_writers = self.archiver_free.is_some_and(|it| after < it && it <= self.free);
+        let delays_writers =
+            self.archiver_free.is_some_and(|wanted| after < wanted && wanted <= self.free);
         let is_enough = after >= self.min_free.max(FULL) && !delays_writers;
         self.early().unwrap_or(if is_enough { usual } else { Step::GiveUp })
     }
@@ -123,8 +134,11 @@ impl Plan {
 
     /// The snapshots that the rules no longer keep.
     pub(super) fn expired(&self) -> Vec<Era> {
-        let (hours, Rules { hourly, daily, .. }) = (self.hours(), self.rules);
+        let hours = self.hours();
+        let Rules { hourly, daily, .. } = self.rules;
         let mut old = self.deletable(expired(&hours, self.common_hour, hourly, daily));
+
+        // Near the limit of snapshots, only the counts decide, and the oldest make room.
         if old.is_empty()
             && let Some(more) = (hours.len() + self.others).checked_sub(COUNT_HIGH)
         {
@@ -148,7 +162,8 @@ impl Plan {
 
         let usable = [hourly, daily, fallback];
         let is_costly = goal > 0 && !is_reached(&usable[..2]) && is_reached(&usable);
-        Some(self.own[self.fallback()?].1).filter(|_| is_costly)
+        let (_, hour) = self.own[self.fallback()?];
+        is_costly.then_some(hour)
     }
 
     /// The snapshots in the order in which they are given up: the hourly ones, the daily ones, the
@@ -157,6 +172,7 @@ impl Plan {
         let hours = self.hours();
         let (mut daily, hourly): (Vec<_>, _) =
             (0..hours.len()).partition(|at| is_daily(&hours, *at));
+
         // A snapshot from a wrong clock must not take the place of the newest daily one.
         let newest = daily.iter().rposition(|at| hours[*at] <= self.common_hour).unwrap_or(0);
         let mut newest = daily.split_off(newest);
@@ -170,33 +186,51 @@ impl Plan {
     /// The deletion that the lack of space justifies.
     fn early(&self) -> Option<Step> {
         let classes = self.classes();
-        let goals = [
+
+        for (reason, goal) in self.goals() {
+            let Some(goal) = goal.filter(|blocks| *blocks > 0) else { continue };
+
+            // `--min-free` alone never costs the newest daily snapshot or the fallback.
+            let chosen = if reason == Reason::MinFree {
+                self.costs.without_reserves().choose(&classes[..2], goal)
+            } else {
+                self.costs.choose(&classes, goal)
+            };
+            if let Some(eras) = chosen {
+                return Some(self.early_deletion(eras, reason));
+            }
+        }
+
+        // Fragmentation costs those two only while calls fail.
+        let (goal, costs) = self.long_shortage.as_ref()?;
+        let usable = if self.failing_below.is_some() { &classes } else { &classes[..2] };
+        let eras = costs.choose(usable, *goal)?;
+        Some(self.early_deletion(eras, Reason::Fragmented))
+    }
+
+    /// The blocks that each reason asks to free, in the order in which they are tried. A goal
+    /// applies only if it is positive.
+    fn goals(&self) -> [(Reason, Option<i64>); 6] {
+        let failing_below = self.failing_below.filter(|limit| self.free < *limit);
+        [
             (Reason::MinFree, Some(self.min_free - self.free_after())),
             // With any smaller gain, a user could have all deleted by nearly filling the volume.
             (Reason::MinFree, Some((self.min_free - self.free + 1) / 2)),
             (Reason::Full, (self.free < FULL).then_some(2 * FULL - self.free)),
             (Reason::Full, self.lacks_overwrites().then_some(-self.overwrites / 2 - self.free)),
-            (
-                Reason::Full,
-                self.failing_below.filter(|it| self.free < *it).map(|it| 2 * it - self.free),
-            ),
-            (Reason::Archiver, self.archiver_free.map(|it| it - self.free)),
-        ];
-        goals
-            .into_iter()
-            .find_map(|(reason, goal)| {
-                let goal = goal.filter(|it| *it > 0)?;
-                let chosen = match reason == Reason::MinFree {
-                    true => self.costs.without_reserves().choose(&classes[..2], goal),
-                    false => self.costs.choose(&classes, goal),
-                };
-                Some(Step::Delete(chosen?, reason))
-            })
-            .or_else(|| {
-                let (goal, costs) = self.long_shortage.as_ref()?;
-                let usable = if self.failing_below.is_some() { &classes } else { &classes[..2] };
-                Some(Step::Delete(costs.choose(usable, *goal)?, Reason::Fragmented))
-            })
+            (Reason::Full, failing_below.map(|limit| 2 * limit - self.free)),
+            (Reason::Archiver, self.archiver_free.map(|wanted| wanted - self.free)),
+        ]
+    }
+
+    /// The step that deletes snapshots which were chosen from the [classes](Self::classes).
+    fn early_deletion(&self, eras: Vec<Era>, reason: Reason) -> Step {
+        // The costs cover all snapshots of the volume, also those that `auto` must leave alone.
+        for era in &eras {
+            assert!(self.own.iter().any(|(own, _)| own == era), "the snapshot is not automatic");
+            assert!(!self.protected.contains(era), "the snapshot is protected");
+        }
+        Step::Delete(eras, reason)
     }
 
     /// Whether the reserve for overwrites is nearly used up too.
@@ -208,6 +242,7 @@ impl Plan {
         self.own.iter().map(|(_, hour)| *hour).collect()
     }
 
+    /// The snapshots at these positions of `own`, without the protected ones.
     fn deletable(&self, positions: impl IntoIterator<Item = usize>) -> Vec<Era> {
         let eras = positions.into_iter().map(|at| self.own[at].0);
         eras.filter(|era| !self.protected.contains(era)).collect()
@@ -217,7 +252,8 @@ impl Plan {
     pub(super) fn assume_deleted(&mut self, eras: &[Era]) {
         self.own.retain(|(era, _)| !eras.contains(era));
         self.free += self.costs.remove(eras);
-        (self.failing_below, self.long_shortage) = (None, None);
+        self.failing_below = None;
+        self.long_shortage = None;
     }
 
     /// Assumes that this hour's snapshot is created.

@@ -1,5 +1,8 @@
 //! One run of `auto`: it measures the volume, and takes the steps of its [`Plan`].
 //!
+//! Writers and the runs of other hosts change the volume meanwhile. So a run measures again after
+//! each step, while a dry run only assumes the step's effect. See `docs/snapshot-schedule.md`.
+//!
 //! # Invariants
 //!
 //! * An early deletion follows two measurements of the same snapshots, during which no deletion was
@@ -63,7 +66,7 @@ pub(crate) struct Run<'a> {
     /// The snapshots as of the last measurement.
     all: Vec<Snapshot>,
     holds: Holds,
-    /// Those that the leader has refused to delete.
+    /// The snapshots that the leader has refused to delete.
     refused: Vec<Era>,
 }
 
@@ -75,9 +78,19 @@ impl<'a> Run<'a> {
         views: Vec<Ino>,
         token: u64,
     ) -> Result<Run<'a>, Failure> {
-        let (holds, (all, refused)) = (Holds::query(snapshots)?, Default::default());
+        let holds = Holds::query(snapshots)?;
         let wait_bytes = archiver::wait_bytes(&snapshots.served.device);
-        Ok(Run { request, snapshots, rules, views, token, wait_bytes, all, holds, refused })
+        Ok(Run {
+            request,
+            snapshots,
+            rules,
+            views,
+            token,
+            wait_bytes,
+            all: Vec::new(),
+            holds,
+            refused: Vec::new(),
+        })
     }
 
     /// Carries out the run. If it fails, the `stored` rules stay in effect.
@@ -86,39 +99,51 @@ impl<'a> Run<'a> {
         if plan.is_hopeless() {
             self.keep_as_much_as(stored, &mut plan);
         }
-        if let Some((_, newest)) = plan.own.last().filter(|it| it.1 * HOUR_S > now_s() + SKEW_MAX_S)
+        if let Some((_, newest)) = plan.own.last()
+            && newest * HOUR_S > now_s() + SKEW_MAX_S
         {
             log::warn(&format!(
                 "the newest snapshot, {}, is ahead of this host's time; check all hosts' clocks",
                 name_of(*newest).as_str()
             ));
         }
+
         let created = self.make_room_and_create(&mut plan);
         if !self.request.dry_run {
             plan = self.measure()?;
         }
-        let outcome = match created.is_ok() || !plan.is_due() {
-            true => Outcome::Success,
-            false if plan.is_short() => Outcome::NoSpace,
-            false => Outcome::Failure,
+
+        // Another host may have created the snapshot that this run could not.
+        let outcome = if created.is_ok() || !plan.is_due() {
+            Outcome::Success
+        } else if plan.is_short() {
+            Outcome::NoSpace
+        } else {
+            Outcome::Failure
         };
         if !self.request.once || outcome == Outcome::Success {
-            self.note(|it| it.note_outcome(outcome, now_s()));
+            self.note(|schedule| schedule.note_outcome(outcome, now_s()));
         }
+
+        // Snapshots expire after a failure too, but none that the stored rules keep.
         if created.is_err() {
             self.keep_as_much_as(stored, &mut plan);
         }
         created.and(self.delete(&plan.expired()))
     }
 
+    /// Raises the counts of this run to at least those of `other`.
     fn keep_as_much_as(&mut self, other: Rules, plan: &mut Plan) {
         self.rules.hourly = self.rules.hourly.max(other.hourly);
         self.rules.daily = self.rules.daily.max(other.daily);
         plan.rules = self.rules;
     }
 
+    /// Takes the steps of the plan until the snapshot exists, or cannot be created.
     fn make_room_and_create(&mut self, plan: &mut Plan) -> Result<(), Failure> {
-        let (is_dry_run, mut measured_before) = (self.request.dry_run, None);
+        let is_dry_run = self.request.dry_run;
+        let mut measured_before = None;
+
         loop {
             match plan.next() {
                 Step::Done => return Ok(()),
@@ -138,6 +163,7 @@ impl<'a> Run<'a> {
                     return if is_new { say("created", name) } else { Ok(()) };
                 }
                 Step::GiveUp => return Err(self.lack_of_space(plan)),
+                // An early deletion waits for a second measurement of the same snapshots.
                 Step::Delete(
                     _,
                     Reason::MinFree | Reason::Full | Reason::Fragmented | Reason::Archiver,
@@ -151,6 +177,7 @@ impl<'a> Run<'a> {
                     plan.assume_deleted(&eras);
                 }
             }
+
             if !is_dry_run {
                 *plan = self.measure()?;
             }
@@ -158,7 +185,8 @@ impl<'a> Run<'a> {
     }
 
     fn lack_of_space(&self, plan: &Plan) -> Failure {
-        let (name, min_free) = (self.snapshots.served.reader.name(), self.rules.min_free);
+        let name = self.snapshots.served.reader.name();
+        let min_free = self.rules.min_free;
         let what = match plan.archiver_free {
             _ if plan.free < plan.min_free => format!("less than {min_free} of {name} is free"),
             Some(wanted) if (plan.min_free..=plan.free).contains(&wanted) => {
@@ -168,6 +196,7 @@ impl<'a> Run<'a> {
                 format!("less than {min_free} of {name} would be free beside a snapshot's reserve")
             }
         };
+
         let fallback = plan.costly_fallback().map(|hour| {
             let name = name_of(hour);
             format!("; {} stays, because an accident may need it for three days", name.as_str())
@@ -181,10 +210,11 @@ impl<'a> Run<'a> {
 
     /// The end of a message about missing space, if replicas hold some.
     fn replica_space(&self, plan: &Plan) -> String {
-        let describe = |it: Replica<'_>| {
-            let blocks = it.held_blocks(&plan.costs, &self.all);
+        let describe = |replica: Replica<'_>| {
+            let blocks = replica.held_blocks(&plan.costs, &self.all);
             let held = size::show(blocks.saturating_mul(BLOCK_BYTES as u64));
-            (blocks >= FULL_BLOCKS).then(|| format!("; the replica {:?} holds {held}", it.name))
+            (blocks >= FULL_BLOCKS)
+                .then(|| format!("; the replica {:?} holds {held}", replica.name))
         };
         let text: String = Replica::all(&self.all).into_iter().filter_map(describe).collect();
         if text.is_empty() { text } else { format!("{text}: {SPACE_REMEDY}") }
@@ -200,9 +230,10 @@ impl<'a> Run<'a> {
             Reason::Archiver => "because outrider archive wait needs their space",
         };
         log::warn(&format!("snapshots must go early {why}{}", self.replica_space(plan)));
-        let hours =
-            Vec::from_iter(plan.own.iter().filter(|it| eras.contains(&it.0)).map(|it| it.1));
-        self.note(|it| it.note_early(&hours, now_s()));
+
+        let deleted = plan.own.iter().filter(|(era, _)| eras.contains(era));
+        let hours = Vec::from_iter(deleted.map(|(_, hour)| *hour));
+        self.note(|schedule| schedule.note_early(&hours, now_s()));
     }
 
     /// Stores a result. A volume that cannot do that still needs the rest of the run.
@@ -215,7 +246,7 @@ impl<'a> Run<'a> {
     }
 
     fn delete(&mut self, eras: &[Era]) -> Result<(), Failure> {
-        for old in self.all.iter().filter(|it| eras.contains(&it.era)) {
+        for old in self.all.iter().filter(|snapshot| eras.contains(&snapshot.era)) {
             if self.request.dry_run {
                 say("would delete", old.spec.name)?;
             } else if !expire(self.snapshots, old, &self.holds)? {
@@ -234,24 +265,28 @@ impl<'a> Run<'a> {
     fn measure_once(&mut self) -> Result<Plan, Failure> {
         use SnapshotState::{Closing, Deleting};
         loop {
-            (self.all, self.holds) = (self.snapshots.list()?, Holds::query(self.snapshots)?);
+            let all = self.snapshots.list()?;
+            self.holds = Holds::query(self.snapshots)?;
+            self.all = all;
+
             let (mut plan, shortage) = self.plan()?;
             if !plan.is_short() {
                 return Ok(plan);
             }
-            let begun =
-                self.all.iter().copied().filter(|it| matches!(it.state, Closing | Deleting));
-            match &Vec::from_iter(begun)[..] {
-                [] => {
-                    let volume = self.snapshots.volume()?;
-                    plan.costs.read_held(&volume)?;
-                    if let Some(((_, costs), shortage)) = plan.long_shortage.as_mut().zip(shortage)
-                    {
-                        costs.read_extents(&volume, shortage.extent_blocks_min)?;
-                    }
+
+            let is_leaving = |snapshot: &Snapshot| matches!(snapshot.state, Closing | Deleting);
+            let begun = Vec::from_iter(self.all.iter().copied().filter(is_leaving));
+            if begun.is_empty() {
+                let volume = self.snapshots.volume()?;
+                plan.costs.read_held(&volume)?;
+                if let Some(((_, costs), shortage)) = plan.long_shortage.as_mut().zip(shortage) {
+                    costs.read_extents(&volume, shortage.extent_blocks_min)?;
                 }
-                begun => self.snapshots.await_removal(begun)?,
+            } else {
+                self.snapshots.await_removal(&begun)?;
             }
+
+            // The costs are valid only for the snapshots that were listed.
             if self.snapshots.list()? == self.all {
                 return Ok(plan);
             }
@@ -260,28 +295,34 @@ impl<'a> Run<'a> {
 
     /// Whether calls keep failing for lack of space since the last early deletion.
     fn are_calls_failing(&mut self, volume: &Volume) -> Result<bool, Failure> {
-        let reports =
-            self.snapshots.ask(|it| it.space().and_then(|_| troubles(it, REPORTS_MAX)).map(Ok))?;
+        let reports = self
+            .snapshots
+            .ask(|leader| leader.space().and_then(|_| troubles(leader, REPORTS_MAX)).map(Ok))?;
         let reports = reports.map_err(|error| self.snapshots.rejected(error))?;
+
         let early_s = Schedule::read(volume)?.0.early_s.get();
-        Ok(reports.iter().any(|it| it.refusals != 0)
+        Ok(reports.iter().any(|report| report.refusals != 0)
             && now_s().abs_diff(early_s) > REPORT_AGE_MAX_S)
     }
 
     /// The plan, without the held blocks, and the shortage that it is based on.
     fn plan(&mut self) -> Result<(Plan, Option<Shortage>), Failure> {
-        let (space, volume) = (self.snapshots.space()?, self.snapshots.volume()?);
-        let (costs, floors) =
-            (Costs::new(&volume.super_block, &self.all), Floors::of(&volume.super_block));
+        let space = self.snapshots.space()?;
+        let volume = self.snapshots.volume()?;
+        let costs = Costs::new(&volume.super_block, &self.all);
+        let floors = Floors::of(&volume.super_block);
         let overwrites = if self.snapshots.has_new_leader()? { floors.overwrites() } else { 0 };
         let common_hour = self.snapshots.median_time_s()? / HOUR_S;
+
+        // Failing calls count only if little is free, or long extents are missing.
         let little = FAILING_BLOCKS_MAX.min(space.blocks / 100);
         let are_failing = self.are_calls_failing(&volume)?;
-        let long = self.snapshots.ask(|it| long_extents::query(it).map(Ok))?;
+        let long = self.snapshots.ask(|leader| long_extents::query(leader).map(Ok))?;
         let long = long.map_err(|error| self.snapshots.rejected(error))?;
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         let shortage = Shortage::measure(&volume, long, are_failing)?;
         let is_failing = are_failing && (space.blocks_free < little || shortage.is_some());
+
         let mut free = space.blocks_free.cast_signed();
         if free == 0 {
             // The leader does not report how much of the reserves is in use.
@@ -290,11 +331,15 @@ impl<'a> Run<'a> {
             let floor = floors.data() - floors.overwrites() + overwrites;
             free = (unused.cast_signed() - floor.cast_signed() - costs.reserve()).min(0);
         }
-        let run_blocks = volume.runs()?.iter().map(|it| it.entry.extent().len()).sum();
-        let ready = self.all.iter().filter(|it| is_ready(it));
-        let own =
-            Vec::from_iter(ready.clone().filter_map(|it| Some((it.era, hour_of(it.spec.name)?))));
-        let held = self.all.iter().filter(|it| self.holds.describe(it).is_some());
+        let run_blocks = volume.runs()?.iter().map(|run| run.entry.extent().len()).sum();
+
+        // Only its name marks a snapshot as automatic.
+        let ready = self.all.iter().filter(|snapshot| is_ready(snapshot));
+        let with_hour = |snapshot: &Snapshot| Some((snapshot.era, hour_of(snapshot.spec.name)?));
+        let own = Vec::from_iter(ready.clone().filter_map(with_hour));
+        let held = self.all.iter().filter(|snapshot| self.holds.describe(snapshot).is_some());
+        let protected = held.map(|snapshot| snapshot.era).chain(self.refused.iter().copied());
+
         let free_below = |bytes: u64| space.blocks.saturating_sub(bytes / BLOCK_BYTES as u64) + 1;
         let plan = Plan {
             rules: self.rules,
@@ -302,15 +347,16 @@ impl<'a> Run<'a> {
             common_hour,
             others: ready.count() - own.len(),
             own,
-            protected: held.map(|it| it.era).chain(self.refused.iter().copied()).collect(),
-            long_shortage: shortage.map(|it| (it.blocks.cast_signed(), costs.without_reserves())),
+            protected: protected.collect(),
+            long_shortage: shortage
+                .map(|missing| (missing.blocks.cast_signed(), costs.without_reserves())),
             costs,
             free,
             min_free: self.rules.min_free.blocks(space.blocks),
             failing_below: is_failing.then_some(little.cast_signed()),
             next_reserve: reserve(&volume.super_block, run_blocks),
             overwrites: overwrites.cast_signed(),
-            archiver_free: self.wait_bytes.map(|it| free_below(it).cast_signed()),
+            archiver_free: self.wait_bytes.map(|bytes| free_below(bytes).cast_signed()),
         };
         Ok((plan, shortage))
     }

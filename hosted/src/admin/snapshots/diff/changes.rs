@@ -1,5 +1,9 @@
 //! The inodes that differ between two snapshots, from the items that do.
 //!
+//! An item can differ although its file has not changed for a user, as when an extent was split.
+//! So the items of each inode are collected, and compared as a whole. A *side* is 0 for the old
+//! snapshot, and 1 for the new one. See `docs/snapshot-diff.md`.
+//!
 //! # Invariants
 //!
 //! * Data is unchanged if it has the same device blocks, however its extents are split or flagged.
@@ -61,13 +65,16 @@ impl Changes {
     pub(crate) fn add(&mut self, key: &Key, values: [Option<&[u8]>; 2]) -> Result<(), Corruption> {
         if self.last.ino.0 != key.first {
             let next = Items { ino: Ino(key.first), ..Items::default() };
-            self.done.extend(std::mem::replace(&mut self.last, next).change());
+            let complete = std::mem::replace(&mut self.last, next);
+            self.done.extend(complete.change());
         }
+
         let items = &mut self.last;
-        let sides = values.into_iter().enumerate().filter_map(|(side, it)| Some((side, it?)));
+        let sides = values.into_iter().enumerate().filter_map(|(side, value)| Some((side, value?)));
         match (ItemKey::parse(key)?, values) {
             (ItemKey::Inode { .. }, [Some(old), Some(new)]) => {
-                let (old, new) = (Inode::parse(old)?, Inode::parse(new)?);
+                let old = Inode::parse(old)?;
+                let new = Inode::parse(new)?;
                 items.is_modified |= attributes(&old) != attributes(&new);
                 items.has_other_ctime = old.ctime != new.ctime;
             }
@@ -102,8 +109,12 @@ impl Items {
             Mapping::Offline | Mapping::OfflineReserved(_) => None,
             Mapping::Reserved(_) => return,
         };
+
+        // Neighbours are merged, so that it does not matter where extents are split.
         match self.data[side].last_mut() {
-            Some((last, it)) if last.end == blocks.start && *it == distance => {
+            Some((last, last_distance))
+                if last.end == blocks.start && *last_distance == distance =>
+            {
                 last.end = blocks.end;
             }
             _ => self.data[side].push((blocks, distance)),
@@ -112,15 +123,19 @@ impl Items {
 
     fn change(self) -> Option<Change> {
         let [old, new] = &self.links;
-        // A rename changes the ctime too.
-        let is_modified =
-            self.is_modified || self.data[0] != self.data[1] || self.has_other_ctime && old == new;
-        let [removed, added] = [old - new, new - old].map(Vec::from_iter);
+
+        // A rename changes the ctime too, so that counts only if the names are the same.
+        let is_touched = self.has_other_ctime && old == new;
+        let is_modified = self.is_modified || self.data[0] != self.data[1] || is_touched;
+
+        let removed = Vec::from_iter(old - new);
+        let added = Vec::from_iter(new - old);
         (is_modified || old != new).then_some(Change { ino: self.ino, is_modified, removed, added })
     }
 }
 
-fn attributes(it: &Inode) -> impl PartialEq + use<> {
-    let access = (it.permissions, it.uid, it.gid, it.protection, it.project);
-    (access, it.nlink, it.rdev, it.size, it.mtime, it.crtime, it.data_version)
+/// The fields of an inode in which any difference is a modification.
+fn attributes(inode: &Inode) -> impl PartialEq + use<> {
+    let access = (inode.permissions, inode.uid, inode.gid, inode.protection, inode.project);
+    (access, inode.nlink, inode.rdev, inode.size, inode.mtime, inode.crtime, inode.data_version)
 }

@@ -29,6 +29,7 @@ impl<'a> Paths<'a> {
         if let Some(link) = self.known.get(&ino) {
             return Ok(vec![link.clone()]);
         }
+
         let keys = Key::backref(ino, Ino(0), 0)..=Key::backref(ino, Ino(u64::MAX), u64::MAX);
         let mut links = Vec::new();
         self.lookups.find(self.manifest, keys, |key, value| {
@@ -40,18 +41,29 @@ impl<'a> Paths<'a> {
         Ok(links)
     }
 
+    /// The path of a name, from the back references of the directories above it.
     pub(crate) fn of(&mut self, link: &Link) -> Result<Vec<u8>, Failure> {
-        let (mut names, mut dir) = (vec![link.name.clone()], link.dir);
+        let mut names = vec![link.name.clone()];
+        let mut dir = link.dir;
         while dir != Ino(0) {
-            // A longer path has a cycle.
-            let parent = self.links(dir)?.pop().filter(|_| names.len() <= self.known.len() + 1);
-            let invalid = || self.lookups.invalid(&Key::inode(dir), Corruption::Mismatch);
-            let parent = self.known.entry(dir).or_insert(parent.ok_or_else(invalid)?);
+            let found = self.links(dir)?.pop();
+            // Each directory on the way is known by now, so a longer path has a cycle.
+            let has_cycle = names.len() > self.known.len() + 1;
+            let parent = match found {
+                Some(parent) if !has_cycle => parent,
+                _ => return Err(self.lookups.invalid(&Key::inode(dir), Corruption::Mismatch)),
+            };
+
+            let parent = self.known.entry(dir).or_insert(parent);
             names.push(parent.name.clone());
             dir = parent.dir;
         }
+
         names.reverse();
-        names.extend(link.is_directory.then(Vec::new));
+        if link.is_directory {
+            // An empty last name gives the final slash.
+            names.push(Vec::new());
+        }
         Ok(names.join(&b'/'))
     }
 
@@ -62,7 +74,9 @@ impl<'a> Paths<'a> {
             let keys = Key::readdir(dir, 0)..=Key::readdir(dir, u64::MAX);
             self.lookups.find(self.manifest, keys, |_, value| {
                 let Dirent { ino, kind, .. } = Dirent::parse(value)?;
-                dirs.extend((found.insert(ino) && kind == FileKind::Directory).then_some(ino));
+                if found.insert(ino) && kind == FileKind::Directory {
+                    dirs.push(ino);
+                }
                 Ok(None::<()>)
             })?;
         }
