@@ -1,5 +1,9 @@
 //! `outrider clone`: a copy of a file at one instant, which shares its blocks.
 //!
+//! The source may be in use, and one call for a large file would make its users wait. So a *pass*
+//! clones it in steps, and is repeated if the source has changed. See `docs/clones.md`, and
+//! `docs/restore.md` for clones that replace their target.
+//!
 //! # Invariants
 //!
 //! * The clone gets its name only when it is complete and durable, and replaces no file
@@ -56,21 +60,25 @@ pub(crate) fn clone_on_volume(from: &Path, to: &Path) -> Option<node::Result<()>
     let volume = Volume::open(parent(to)).ok()?;
     volume.ino_of(File::open(from).ok()?).ok()?;
 
-    let (source, target) = (from.to_owned(), to.to_owned());
     Some(clone(&Request {
         recursive: false,
         replace: false,
         force: false,
         in_place: false,
-        source,
-        target,
+        source: from.to_owned(),
+        target: to.to_owned(),
     }))
 }
 
 /// Carries out a request. The error says why that is not possible.
 pub(crate) fn clone(request: &Request) -> node::Result<()> {
-    let (from, to) = (&request.source, &request.target);
-    if from.symlink_metadata().is_ok_and(|it| it.is_symlink() && kind_of(&it) == InoKind::InView) {
+    let from = &request.source;
+    let to = &request.target;
+
+    if from
+        .symlink_metadata()
+        .is_ok_and(|stat| stat.is_symlink() && kind_of(&stat) == InoKind::InView)
+    {
         return Err("a symlink in a snapshot may lead to live files; copy it with cp -a".into());
     }
     if passes_mounted_snapshot(from).map_err(|error| format!("cannot list mounts: {error}"))? {
@@ -80,10 +88,12 @@ pub(crate) fn clone(request: &Request) -> node::Result<()> {
     if !(source.stat.is_file() || source.stat.is_dir() && request.recursive) {
         return Err("the source is not a regular file; for a directory, add -r".into());
     }
+
     let inside = to.join(from.file_name().unwrap_or_default());
     let to = if source.stat.is_file() && resolve::names_directory(to) { &inside } else { to };
     let name = to.file_name().ok_or("the target must end in a name; add the clone's")?;
     let dir = Node::at(parent(to))?;
+
     match dir.child(name)? {
         Some(target) if request.replace => {
             tree::clone(request, &source, (&dir, name), Some(&target))
@@ -107,7 +117,7 @@ pub(crate) fn clone(request: &Request) -> node::Result<()> {
 fn passes_mounted_snapshot(path: &Path) -> io::Result<bool> {
     let table = mounts()?;
     // The resolution of the path reports what cannot be found here.
-    let mut dirs = path.ancestors().filter_map(|it| Path::new(".").join(it).canonicalize().ok());
+    let mut dirs = path.ancestors().filter_map(|dir| Path::new(".").join(dir).canonicalize().ok());
     Ok(dirs.any(|dir| containing_mount(&table, &dir).is_some_and(MountEntry::is_one_snapshot)))
 }
 
@@ -190,16 +200,20 @@ impl Cloning<'_> {
     fn by_calls(&self) -> Result<(), Error> {
         let mut limit = Duration::MAX;
         loop {
-            let (version, began) = (self.version()?, Instant::now());
+            let version = self.version()?;
+            let began = Instant::now();
             if self.pass()? && self.version()? == version {
                 return Ok(());
             }
+
             let took = began.elapsed();
             if !(SHORT_PASS..limit).contains(&took) {
                 break;
             }
             limit = took * 3 / 4;
         }
+
+        // One call clones all that still differs.
         for _ in 0..WHOLE_TRIES {
             match self.volume.clone_whole(self.volume.ino_of(&self.source)?, &self.target) {
                 Err(Error::Os(Errno::RANGE)) => self.follow_truncation().map(drop)?,
@@ -220,7 +234,9 @@ impl Cloning<'_> {
 
     /// Clones in steps, between which the source can be written. Returns whether it is complete.
     fn pass(&self) -> Result<bool, Error> {
-        let (source, size) = (self.volume.ino_of(&self.source)?, self.follow_truncation()?);
+        let source = self.volume.ino_of(&self.source)?;
+        let size = self.follow_truncation()?;
+
         let mut at = 0;
         while at < size {
             if size - at > STEP_BYTES_MAX {
@@ -228,6 +244,7 @@ impl Cloning<'_> {
                 let data = next_data(&self.source, at)?.min(next_data(&self.target, at)?);
                 at = at.max(data.min(size - 1) / STEP_BYTES_MAX * STEP_BYTES_MAX);
             }
+
             let len = (size.next_multiple_of(BLOCK_BYTES) - at).min(STEP_BYTES_MAX);
             let rest = ByteRange { at, len };
             match self.volume.clone_range(source, rest, &self.target, at) {
@@ -242,15 +259,25 @@ impl Cloning<'_> {
     /// Fills the target by copy_file_range(2), which needs no privilege.
     fn by_copies(&self) -> Result<(), Error> {
         for _ in 0..COPY_TRIES {
-            let (version, size) = (self.version()?, self.source.metadata()?.len());
-            let (mut from, mut to) = (0, 0);
+            let version = self.version()?;
+            let size = self.source.metadata()?.len();
+
+            let mut from = 0;
+            let mut to = 0;
             self.target.set_len(0)?;
             while let len @ 1.. = usize::try_from(size - from).unwrap_or(usize::MAX) {
-                let (from, to) = (Some(&mut from), Some(&mut to));
-                if copy_file_range(&self.source, from, &self.target, to, len)? == 0 {
+                let copied = copy_file_range(
+                    &self.source,
+                    Some(&mut from),
+                    &self.target,
+                    Some(&mut to),
+                    len,
+                )?;
+                if copied == 0 {
                     break;
                 }
             }
+
             if from == size && self.version()? == version {
                 return Ok(());
             }

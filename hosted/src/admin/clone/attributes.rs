@@ -37,13 +37,14 @@ impl Attributes {
 
     /// Whether an inode has them, apart from the access time.
     pub(super) fn are_on(&self, node: &Node) -> Result<bool> {
-        let [own, other] = [&self.stat, &node.stat].map(|it| (it.mtime(), it.mtime_nsec()));
+        let [own, other] = [&self.stat, &node.stat].map(|stat| (stat.mtime(), stat.mtime_nsec()));
         Ok(own == other && self.are_on_except_times(node)?)
     }
 
-    /// The same apart from all times.
+    /// Whether an inode has them, apart from all times.
     pub(super) fn are_on_except_times(&self, node: &Node) -> Result<bool> {
-        let [own, other] = [&self.stat, &node.stat].map(|it| (it.mode(), it.uid(), it.gid()));
+        let [own, other] =
+            [&self.stat, &node.stat].map(|stat| (stat.mode(), stat.uid(), stat.gid()));
         Ok(own == other && self.xattrs == Attributes::of(node)?.xattrs)
     }
 
@@ -61,19 +62,24 @@ impl Attributes {
 
     /// Sets all of them, except for the mode if the inode `has_mode` and will keep it.
     fn set(&self, to: &Node, has_mode: bool) -> Result<()> {
-        let (stat, path) = (&self.stat, to.path());
+        let stat = &self.stat;
+        let path = to.path();
+
+        // A caller that cannot give the file away may still be able to set its group.
         let give = |uid| to.check(if_permitted(chown(&path, uid, Some(stat.gid()))));
         let has_owner =
             (stat.uid(), stat.gid()) == (to.stat.uid(), to.stat.gid()) || give(Some(stat.uid()))?;
         if !has_owner {
             give(None)?;
         }
+
         let mut xattrs = Vec::from_iter(&self.xattrs);
         // An ACL may take away the permission to set the others.
         xattrs.sort_by_key(|(name, _)| name.starts_with(b"system."));
         for (name, value) in xattrs {
             to.check(if_permitted(fs::setxattr(&path, &name[..], value, XattrFlags::empty())))?;
         }
+
         if !has_mode && !stat.is_symlink() {
             let mode = stat.mode() & if has_owner { 0o7777 } else { 0o1777 };
             to.check(fs::chmod(&path, Mode::from_raw_mode(mode)))?;
@@ -122,7 +128,10 @@ fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
     let mut list = vec![0; XATTR_BYTES_MAX];
     let len = node.check(fs::listxattr(node.path(), &mut list[..]))?;
     let names = list[..len].split(|byte| *byte == 0);
-    Ok(names.filter(|it| !it.is_empty() && !it.starts_with(OWN_XATTRS)).map(Vec::from).collect())
+    Ok(names
+        .filter(|name| !name.is_empty() && !name.starts_with(OWN_XATTRS))
+        .map(Vec::from)
+        .collect())
 }
 
 /// Whether a change was made. As with `cp -a`, users other than root do without what needs root.

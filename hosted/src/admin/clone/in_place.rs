@@ -1,5 +1,9 @@
 //! The replacement of a target that keeps its inode, and of a tree's changed files only.
 //!
+//! An exchange by rename needs a second copy of everything, and loses what refers to the target's
+//! inode, such as a project or a `.snapshots`. So this module plans the differences, clones them
+//! into a staging directory, and then moves each to its name. See `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * Nothing in a tree changes before all clones are durable, and the result is known to fit. An
@@ -36,19 +40,26 @@ pub(super) fn replace(
 ) -> Result<()> {
     let comparison = &Comparison::new(volume, source)?;
     let root = comparison.is_admin.then(|| Node::at(volume.path())).transpose()?;
+
     if source.stat.is_file() {
-        let (home, number) = (root.as_ref().unwrap_or(dir), target.stat.ino().to_string());
+        let home = root.as_ref().unwrap_or(dir);
+        let number = target.stat.ino().to_string();
         let staging = begin(volume, root.as_ref(), home, number.as_ref())?;
         let done = overwrite(comparison, source, target, &staging);
+
+        // After a failure the target may be incomplete, so a complete clone must stay.
         return match (done, staging.dir.child(TREE)?) {
-            (Err(why), Some(it)) => {
-                Err(format!("{why}; {} has the source's data", it.shown.display()))
+            (Err(why), Some(clone)) => {
+                Err(format!("{why}; {} has the source's data", clone.shown.display()))
             }
             (done, _) => done.and(staging.remove()),
         };
     }
+
     let staging = begin(volume, root.as_ref(), target, name)?;
-    let (mut projects, mut times) = (Projects::new(comparison), &target.stat);
+    let mut projects = Projects::new(comparison);
+    // The top ends with its own times, unless its replacement begins.
+    let mut times = &target.stat;
     let check = || replaced::check(target, &staging, true);
     let done = check().and_then(|()| {
         staging.empty()?;
@@ -57,19 +68,22 @@ pub(super) fn replace(
             Update { comparison, target, clones: staging.dir.private_dir(TREE)?, plan };
         update.build(source)?;
         staging.sync()?;
+
         // A program may have begun to use the target during the build.
         check()?;
         times = &source.stat;
         let attributes = Attributes::of(source)?;
         let may_reopen = attributes.are_on_except_times(target)?;
         uninterrupted(|| match close(target).and_then(|()| update.apply()) {
-            Err(why) if may_reopen => {
-                let reopened = attributes.restore(&target.refreshed()?);
-                Err(reopened.err().iter().fold(why, |why, more| format!("{why}; {more}")))
-            }
+            Err(why) if may_reopen => match attributes.restore(&target.refreshed()?) {
+                Ok(()) => Err(why),
+                Err(more) => Err(format!("{why}; {more}")),
+            },
             done => done,
         })
     });
+
+    // Removing the staging directory changes the times of the top, so they are set after it.
     let removed = staging.remove().and_then(|()| set_times(target, times));
     done?;
     staging.sync()?;
@@ -77,6 +91,7 @@ pub(super) fn replace(
     removed.map_err(|why| format!("the clone is in place, but old files are left: {why}"))
 }
 
+/// Changes the target while signals are deferred, and adds the remedy to an error.
 fn uninterrupted(change: impl FnOnce() -> Result<()>) -> Result<()> {
     let done = signals::deferred(change).map_err(|error| error.to_string())?;
     done.map_err(|why| {
@@ -96,6 +111,7 @@ fn begin<'a>(
 ) -> Result<Staging<'a>> {
     let name = Staging::name_for(name);
     let Some(root) = root else { return Staging::begin(target, name, |_| Ok(())) };
+
     let spare = format!("{name}-{}", target.stat.ino());
     let is_full = root.child(&spare)?.is_some()
         || match fs::mkdirat(&target.fd, &name, Mode::RWXU) {
@@ -104,6 +120,7 @@ fn begin<'a>(
             result => target.check(result).map(|()| false)?,
         };
     let (home, name) = if is_full { (root, spare) } else { (target, name) };
+
     // The clones inherit neither a group nor a project, whose limits would apply.
     Staging::begin(home, name, |dir| match close(dir).and_then(|()| project_of(dir))? {
         0 => Ok(()),
@@ -131,6 +148,7 @@ impl Update<'_> {
         for (key, path) in std::mem::take(&mut self.plan.wanted) {
             let (source, name) = (top.find_again(&(path, key.source))?, staged_name(key));
             let clone = create(self.comparison, &source, &self.clones, name.as_ref())?;
+
             // Its blocks are counted below.
             let mut clone = clone.refreshed()?;
             clone.shown.clone_from(&source.shown);
@@ -139,11 +157,16 @@ impl Update<'_> {
             }
             self.plan.growth.count(Account::project(key.charged), &clone, 1);
         }
+
         if is_admin { self.plan.growth.check(volume) } else { Ok(()) }
     }
 
+    /// Changes the target: first the entries of its directories, then hard links and attributes.
     fn apply(&mut self) -> Result<()> {
-        let (changes, mut links) = (std::mem::take(&mut self.plan.changes), Vec::new());
+        let changes = std::mem::take(&mut self.plan.changes);
+        let mut links = Vec::new();
+
+        // Parents come first, so a new directory is in place before it gets its entries.
         for change in changes.iter().rev() {
             let dir = self.find(change.key)?;
             if geteuid().is_root() && dir.stat.uid() != change.attributes.stat.uid() {
@@ -153,6 +176,7 @@ impl Update<'_> {
             if !may_write || !change.attributes.are_on_except_times(&dir)? {
                 close(&dir)?;
             }
+
             for (name, key) in &change.puts {
                 if self.plan.placed.contains_key(key) {
                     dir.remove(name)?;
@@ -163,18 +187,34 @@ impl Update<'_> {
                     self.plan.placed.insert(*key, (path, ino));
                 }
             }
-            change.removals.iter().try_for_each(|name| dir.remove(name))?;
+            for name in &change.removals {
+                dir.remove(name)?;
+            }
         }
+
         // Links and attributes can count against quotas, so they follow all deletions.
-        let linked = links.into_iter().map(|(dir, name, file)| {
-            let (dir, file) = (self.find(dir)?, self.find(file)?);
-            file.check(fs::linkat(CWD, file.path(), &dir.fd, name, AtFlags::SYMLINK_FOLLOW))
-        });
-        let files =
-            self.plan.adjusted.iter().map(|(at, it)| it.restore(&self.target.find_again(at)?));
-        let dirs = changes.iter().map(|it| it.attributes.restore(&self.find(it.key)?));
-        // One failure must not leave the other directories closed.
-        linked.chain(files).chain(dirs).fold(Ok(()), Result::and)
+        // One failure must not leave the other directories closed, so all steps are tried, and the
+        // first error is returned.
+        let mut done = Ok(());
+        for (dir, name, file) in links {
+            done = done.and(self.link(dir, name, file));
+        }
+        for (seen, attributes) in &self.plan.adjusted {
+            let restored = self.target.find_again(seen).and_then(|file| attributes.restore(&file));
+            done = done.and(restored);
+        }
+        for change in &changes {
+            let restored = self.find(change.key).and_then(|dir| change.attributes.restore(&dir));
+            done = done.and(restored);
+        }
+        done
+    }
+
+    /// Gives a file that is in the target a further name.
+    fn link(&self, dir: Key, name: &OsStr, file: Key) -> Result<()> {
+        let dir = self.find(dir)?;
+        let file = self.find(file)?;
+        file.check(fs::linkat(CWD, file.path(), &dir.fd, name, AtFlags::SYMLINK_FOLLOW))
     }
 
     fn find(&self, key: Key) -> Result<Node> {
@@ -188,6 +228,8 @@ impl Update<'_> {
         if self.comparison.is_admin && key.project != 0 {
             dir.check(self.comparison.volume.set_project(clone.ino(), key.project))?;
         }
+
+        // Between files, the rename replaces the old one, so the name is never missing.
         if clone.stat.is_dir() || dir.child(name)?.is_some_and(|old| old.stat.is_dir()) {
             dir.remove(name)?;
         }
@@ -204,7 +246,9 @@ fn overwrite(
     staging: &Staging<'_>,
 ) -> Result<()> {
     replaced::check(target, staging, true)?;
-    let (attributes, volume) = (Attributes::of(source)?, comparison.volume);
+    let attributes = Attributes::of(source)?;
+    let volume = comparison.volume;
+
     // A user may have put another's file at the name, or may have this one open.
     let is_alone = target.stat.nlink() == 1 && target.stat.uid() == source.stat.uid();
     if attributes.are_privileged() || !(is_alone || comparison.is_twin(source, target)) {
@@ -212,14 +256,17 @@ fn overwrite(
             "it has other names or another owner, or would get privileges; omit --in-place",
         );
     }
+
     if comparison.is_unchanged(source, target)? {
         return attributes.restore(target).and_then(|()| staging.sync());
     }
     if is_offline(source)? {
         return source.check(Err(Error::Offline));
     }
+
     if comparison.is_admin {
-        let (mut growth, stat) = (Growth::default(), &target.stat);
+        let mut growth = Growth::default();
+        let stat = &target.stat;
         let project = Account::project(project_of(target)?);
         for account in [project, Account::user(stat.uid()), Account::group(stat.gid())] {
             growth.count(account, source, 1);
@@ -227,14 +274,18 @@ fn overwrite(
         }
         growth.check(volume)?;
     }
+
     let file =
         target.while_writable(|| target.check(File::options().write(true).open(target.path())))?;
+
     // The clone of an earlier command stays until this one is complete.
     let dir = &staging.dir;
     dir.remove(LINKS)?;
     create(comparison, source, dir, LINKS.as_ref())?;
     dir.check(fs::renameat(&dir.fd, LINKS, &dir.fd, TREE))?;
     staging.sync()?;
+
+    // The clone is durable, so the target can lose its data now.
     let cloning = Cloning { volume, source: dir.check(dir.existing(TREE)?.open())?, target: file };
     uninterrupted(|| {
         if !attributes.are_on_except_times(target)? {

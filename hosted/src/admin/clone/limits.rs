@@ -1,5 +1,8 @@
 //! The quotas of a clone: whether its result fits, and the projects that its snapshot had.
 //!
+//! A replacement in place must not stop halfway at a quota, so its growth is checked first. And a
+//! deleted project should get its limits back with its files. See `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * A directory gets limits back only if the volume records its twin as their top, and that is
@@ -65,10 +68,11 @@ impl Growth {
                 let after = used.saturating_add(more).max(0).cast_unsigned();
                 (more > 0 && (1..after).contains(&limit)).then(|| after - limit)
             };
+
             let bytes = excess(limits.blocks, usage.blocks, more.blocks)
-                .map(|it| size::show(it.saturating_mul(BLOCK_BYTES)));
-            let inodes =
-                excess(limits.inodes, usage.inodes, more.inodes).map(|it| plural(it, "inode"));
+                .map(|blocks| size::show(blocks.saturating_mul(BLOCK_BYTES)));
+            let inodes = excess(limits.inodes, usage.inodes, more.inodes)
+                .map(|count| plural(count, "inode"));
             if let Some(excess) = bytes.or(inodes) {
                 let why = explain(Errno::DQUOT.into());
                 return Err(format!(
@@ -97,19 +101,24 @@ impl<'a> Projects<'a> {
     /// Notes a source whose clone joins the enclosing project. Returns the ID that it gets back.
     pub(super) fn note(&mut self, source: &Node, path: &Path) -> Result<Option<u32>> {
         let Comparison { volume, is_admin, .. } = *self.comparison;
-        let twin = self.comparison.twin(source).filter(|_| source.stat.is_dir());
-        let Some(twin) = twin else { return Ok(None) };
+        if !source.stat.is_dir() {
+            return Ok(None);
+        }
+        let Some(twin) = self.comparison.twin(source) else { return Ok(None) };
         let Some(id @ 1..) = top_of(source)? else { return Ok(None) };
         // A snapshot does not show the parent of its top.
         if kind_of(&source.existing("..")?.stat) != InoKind::InView {
             return Ok(None);
         }
+
         if is_admin && self.stored.is_none() {
             let limits = volume.limits().map_err(explain)?;
             self.stored = Some(nesting::projects(&limits.into_iter().collect()));
         }
         let project = match self.stored.as_ref().and_then(|all| all.get(&id)) {
-            Some(it) if it.top == twin && source.check(volume.paths(twin))?.is_empty() => Some(*it),
+            Some(stored) if stored.top == twin && source.check(volume.paths(twin))?.is_empty() => {
+                Some(*stored)
+            }
             Some(_) | None => None,
         };
         self.lost.push((path.to_owned(), id, project));
@@ -129,21 +138,22 @@ impl<'a> Projects<'a> {
                 ));
                 continue;
             };
-            let restored = top
-                .descend(path)
-                .and_then(|dir| request::restore(&dir.path(), *id, project).map_err(|it| it.what));
-            let (bytes, inodes) = (project.whole[0].saturating_mul(BLOCK_BYTES), project.whole[1]);
-            failures.extend(restored.err().map(|why| {
-                format!(
+
+            let restored = top.descend(path).and_then(|dir| {
+                request::restore(&dir.path(), *id, project).map_err(|failure| failure.what)
+            });
+            if let Err(why) = restored {
+                let bytes = project.whole[0].saturating_mul(BLOCK_BYTES);
+                let inodes = project.whole[1];
+                failures.push(format!(
                     "{why}; then run outrider quota set --bytes {bytes} --inodes {inodes} {shown}"
-                )
-            }));
-        }
-        match failures.is_empty() {
-            true => Ok(()),
-            false => {
-                Err(format!("the clone is in place, but lacks limits: {}", failures.join("; ")))
+                ));
             }
         }
+
+        if failures.is_empty() {
+            return Ok(());
+        }
+        Err(format!("the clone is in place, but lacks limits: {}", failures.join("; ")))
     }
 }

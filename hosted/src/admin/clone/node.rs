@@ -1,5 +1,8 @@
 //! An inode in a walk.
 //!
+//! Root may clone or replace a tree that other users can change meanwhile, so a path is not safe to
+//! use twice.
+//!
 //! # Invariants
 //!
 //! * Every call goes through a descriptor, and none follows a symlink. So another user's
@@ -53,17 +56,18 @@ impl Node {
 
     /// The entry of this name, if it exists.
     pub(super) fn child(&self, name: impl AsRef<OsStr>) -> Result<Option<Node>> {
-        let (name, flags) = (name.as_ref(), OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC);
+        let name = name.as_ref();
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = fs::openat(&self.fd, name, flags, Mode::empty());
         Node::new(fd.map(File::from).map_err(Into::into), self.shown.join(name), self.depth + 1)
     }
 
-    /// The same for an entry that must exist.
+    /// The entry of this name, which must exist.
     pub(super) fn existing(&self, name: impl AsRef<OsStr>) -> Result<Node> {
         self.check(self.child(name)?.ok_or(Errno::NOENT))
     }
 
-    /// The same for a file that was just created under this name. It needs no lookup.
+    /// The entry for a file that was just created under this name. It needs no lookup.
     pub(super) fn created(&self, name: &OsStr, file: &File) -> Result<Node> {
         let fd = fs::open(path_of(file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         let fd = fd.map(File::from).map_err(Into::into);
@@ -72,7 +76,8 @@ impl Node {
 
     /// The same inode with its present attributes.
     pub(super) fn refreshed(&self) -> Result<Node> {
-        let (fd, stat) = (self.check(self.fd.try_clone())?, self.check(self.fd.metadata())?);
+        let fd = self.check(self.fd.try_clone())?;
+        let stat = self.check(self.fd.metadata())?;
         Ok(Node { fd, stat, shown: self.shown.clone(), depth: self.depth })
     }
 
@@ -81,13 +86,13 @@ impl Node {
         path.iter().try_fold(self.refreshed()?, |dir, name| dir.existing(name))
     }
 
-    /// The same for an inode that was at that path before.
+    /// The inode at a path below it, which must be the one that was seen there before.
     pub(super) fn find_again(&self, (path, ino): &Seen) -> Result<Node> {
         let node = self.descend(path)?;
-        match (node.stat.dev(), node.ino()) == (self.stat.dev(), *ino) {
-            true => Ok(node),
-            false => node.refuse("it was replaced meanwhile; stop the programs that use the tree"),
+        if (node.stat.dev(), node.ino()) != (self.stat.dev(), *ino) {
+            return node.refuse("it was replaced meanwhile; stop the programs that use the tree");
         }
+        Ok(node)
     }
 
     pub(super) fn ino(&self) -> Ino {
@@ -143,7 +148,7 @@ impl Node {
     /// Whether it still has a name, according to the mount and not to the kernel's cache.
     pub(super) fn has_name(&self) -> bool {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-        fs::statx(&self.fd, "", flags, fs::StatxFlags::NLINK).is_ok_and(|it| it.stx_nlink > 0)
+        fs::statx(&self.fd, "", flags, fs::StatxFlags::NLINK).is_ok_and(|stat| stat.stx_nlink > 0)
     }
 
     pub(super) fn is_own(&self) -> bool {
@@ -156,9 +161,11 @@ impl Node {
         if geteuid().is_root() || !self.is_own() || mode.contains(Mode::WUSR) {
             return change();
         }
+
         self.check(fs::chmod(self.path(), mode | Mode::WUSR))?;
-        let (done, restored) = (change(), self.check(fs::chmod(self.path(), mode)));
-        done.and_then(|it| restored.map(|()| it))
+        let done = change();
+        let restored = self.check(fs::chmod(self.path(), mode));
+        done.and_then(|value| restored.map(|()| value))
     }
 
     /// Removes an entry, if it exists, with all that is below it in this mount.
@@ -168,13 +175,17 @@ impl Node {
             Err(Errno::ISDIR) => self.existing(&name)?,
             Err(errno) => return self.existing(name)?.check(Err(errno)),
         };
+
         if dir.is_mount_point()? {
             return dir.refuse("it is a mount point; unmount it");
         }
         if dir.stat.is_dir() && dir.is_own() && dir.stat.mode() & 0o700 != 0o700 {
             dir.check(fs::chmod(dir.path(), Mode::RWXU))?;
         }
-        dir.names()?.iter().try_for_each(|name| dir.remove(name))?;
+
+        for entry in dir.names()? {
+            dir.remove(entry)?;
+        }
         dir.check(fs::unlinkat(&self.fd, name.as_ref(), AtFlags::REMOVEDIR))
     }
 }

@@ -1,5 +1,9 @@
 //! The differences between a source and the tree that it replaces in place.
 //!
+//! A restore should touch only what has changed. So both trees are walked together, and each inode
+//! of the target either *stays* for one of the source, or is deleted. A source's *twin* is the live
+//! inode that it shows in its snapshot. See `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * Planning changes nothing, and carrying out the plan needs nothing more of the source than the
@@ -64,16 +68,28 @@ impl Plan {
         [source, target]: [&Node; 2],
         staging: &Staging<'_>,
     ) -> Result<Plan> {
-        let (plan, kept_for, unlinked, unseen) = Default::default();
         let is_original = comparison.is_twin(source, target);
-        let mut survey =
-            Survey { comparison, projects, staging, is_original, plan, kept_for, unlinked, unseen };
+        let mut survey = Survey {
+            comparison,
+            projects,
+            staging,
+            is_original,
+            plan: Plan::default(),
+            kept_for: BTreeMap::new(),
+            unlinked: BTreeMap::new(),
+            unseen: BTreeMap::new(),
+        };
+
         let project = project_of(target)?;
         let key = Key { source: source.ino(), project, charged: project };
-        survey.directory(source, Some(target), Path::new(""), key)?;
+        let top = survey.directory(source, Some(target), Path::new(""), key)?;
         survey.refuse_changes_outside()?;
 
         let mut plan = survey.plan;
+        // The top is closed during the update, and only its change opens it again.
+        assert!(plan.changes.last().is_some_and(|change| change.key == top), "the top is not last");
+
+        // A source that stays under one name gets its other names as links.
         plan.wanted.retain(|key, _| !plan.placed.contains_key(key));
         Ok(plan)
     }
@@ -113,11 +129,15 @@ impl Survey<'_, '_> {
             Some(id) => (key.project, key.charged) = (id, id),
             None => key.charged = self.projects.note(source, path)?.unwrap_or(key.charged),
         }
+
+        // Each name of the target is to be removed, until it is found in the source.
         let mut removals = BTreeSet::from_iter(kept.map_or(Ok(Vec::new()), Node::names)?);
-        let (mut puts, staging) = (Vec::new(), self.staging);
+        let staging = self.staging;
         let is_staging = |name: &OsStr| kept.is_some_and(|dir| staging.is_at(dir, name));
         removals.retain(|name| !is_staging(name));
         let old = |name: &OsStr| kept.map_or(Ok(None), |dir| dir.child(name));
+
+        let mut puts = Vec::new();
         for name in source.names()? {
             let Some(child) = source.child(&name)? else { continue };
             if staging.is_shown_by(self.comparison, (source, &name), &child) {
@@ -127,14 +147,23 @@ impl Survey<'_, '_> {
                 return child
                     .refuse("the command needs this name in the target; clone to a new one");
             }
+
             let old = if removals.remove(&name) { old(&name)? } else { None };
             let key = Key { source: child.check(self.comparison.volume.ino_of(&child.fd))?, ..key };
-            let put = self.entry(&child, old.as_ref(), path.join(&name), key)?;
-            puts.extend(put.map(|key| (name, key)));
+            if let Some(key) = self.entry(&child, old.as_ref(), path.join(&name), key)? {
+                puts.push((name, key));
+            }
         }
+
+        // Removals follow the puts, and would delete what was just restored.
+        assert!(puts.iter().all(|(name, _)| !removals.contains(name)), "a new name is removed");
         for name in &removals {
-            old(name)?.iter().try_for_each(|it| self.delete(it))?;
+            assert!(!is_staging(name), "the staging directory is removed");
+            if let Some(child) = old(name)? {
+                self.delete(&child)?;
+            }
         }
+
         let attributes = Attributes::of(source)?;
         if let Some(dir) = kept {
             let is_top = path.as_os_str().is_empty();
@@ -164,27 +193,34 @@ impl Survey<'_, '_> {
             let unseen = self.unseen.entry(old.ino()).or_insert(old.stat.nlink());
             *unseen = unseen.saturating_sub(1);
         }
+
         if source.stat.is_dir() {
-            key = self.directory(source, old.filter(|_| stays), &path, key)?;
+            let kept = if stays { old } else { None };
+            key = self.directory(source, kept, &path, key)?;
         }
         if stays {
             return Ok(None);
         }
-        old.map_or(Ok(()), |old| self.delete(old))?;
+
+        if let Some(old) = old {
+            self.delete(old)?;
+        }
         self.plan.wanted.entry(key).or_insert(path);
         Ok(Some(key))
     }
 
+    /// Whether `old` can stay for a directory of the source.
     fn keeps_directory(&self, source: &Node, old: &Node) -> Result<bool> {
-        Ok(old.stat.is_dir()
-            && match geteuid().is_root() {
-                true => {
-                    old.stat.uid() == source.stat.uid()
-                        || self.comparison.is_twin(source, old)
-                        || attachment(old)?.is_some()
-                }
-                false => old.is_own(),
-            })
+        if !old.stat.is_dir() {
+            return Ok(false);
+        }
+        if !geteuid().is_root() {
+            return Ok(old.is_own());
+        }
+
+        Ok(old.stat.uid() == source.stat.uid()
+            || self.comparison.is_twin(source, old)
+            || attachment(old)?.is_some())
     }
 
     /// Lets an inode stay for a source that is no directory, if it can. Returns whether it does.
@@ -192,15 +228,18 @@ impl Survey<'_, '_> {
         if let Some((_, ino)) = self.plan.placed.get(&key) {
             return Ok(*ino == old.ino());
         }
+
         // Another name may be in the live source, from which the clone must be independent.
         let is_linked = old.stat.nlink() > 1;
         if is_linked && !(self.is_original && self.comparison.is_twin(source, old))
-            || self.kept_for.get(&old.ino()).is_some_and(|it| *it != key.source)
+            || self.kept_for.get(&old.ino()).is_some_and(|other| *other != key.source)
             || !self.comparison.is_unchanged(source, old)?
         {
             return Ok(false);
         }
-        let (attributes, seen) = (Attributes::of(source)?, (path.to_owned(), old.ino()));
+
+        let attributes = Attributes::of(source)?;
+        let seen = (path.to_owned(), old.ino());
         if !attributes.are_on(old)? {
             let may_change = old.stat.is_file()
                 && !attributes.are_privileged()
@@ -213,8 +252,13 @@ impl Survey<'_, '_> {
             }
             self.plan.adjusted.push((seen.clone(), attributes));
         }
-        self.kept_for.extend(is_linked.then_some((old.ino(), key.source)));
-        self.plan.placed.extend((source.stat.nlink() > 1).then_some((key, seen)));
+
+        if is_linked {
+            self.kept_for.insert(old.ino(), key.source);
+        }
+        if source.stat.nlink() > 1 {
+            self.plan.placed.insert(key, seen);
+        }
         Ok(true)
     }
 
@@ -240,8 +284,12 @@ impl Survey<'_, '_> {
             return old.refuse(&format!("{why}; delete it first, or move it away"));
         }
         for name in old.names()? {
-            old.child(name)?.iter().try_for_each(|it| self.delete(it))?;
+            if let Some(child) = old.child(name)? {
+                self.delete(&child)?;
+            }
         }
+
+        // A file counts against its project until it loses its last name.
         if !old.stat.is_dir() && old.stat.nlink() > 1 {
             let lost = self.unlinked.entry(old.ino()).or_default();
             *lost += 1;

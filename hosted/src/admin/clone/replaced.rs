@@ -26,7 +26,7 @@ pub(super) fn attachment(node: &Node) -> Result<Option<&'static str>> {
         return Ok(Some("it is the top of a project, whose limits would be lost"));
     }
     let views = node.child(DIRECTORY_NAME)?;
-    let has_views = views.is_some_and(|it| kind_of(&it.stat) != InoKind::Live);
+    let has_views = views.is_some_and(|views| kind_of(&views.stat) != InoKind::Live);
     Ok(has_views.then_some("it has a .snapshots, which would be lost"))
 }
 
@@ -50,6 +50,7 @@ pub(super) fn check(node: &Node, staging: &Staging<'_>, is_in_place: bool) -> Re
         return Ok(());
     }
     node.check_depth()?;
+
     let file = node.check(node.open())?;
     if node.check(fs::ioctl_getflags(&file))?.intersects(IFlags::IMMUTABLE | IFlags::APPEND) {
         return node.refuse("it is immutable or append-only; see lsattr");
@@ -60,6 +61,7 @@ pub(super) fn check(node: &Node, staging: &Staging<'_>, is_in_place: bool) -> Re
     if node.stat.is_dir() && !node.is_own() {
         node.check(fs::access(node.path(), Access::WRITE_OK))?;
     }
+
     for name in node.names()?.iter().filter(|name| !staging.is_at(node, name)) {
         let Some(child) = node.child(name)? else { continue };
         match attachment(&child)? {

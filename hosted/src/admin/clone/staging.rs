@@ -1,5 +1,8 @@
 //! The *staging directory*, in which clones are built. Only the caller can enter it.
 //!
+//! An unfinished clone lacks its owner and its permissions, so other users must not reach it. See
+//! `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * Its name follows from the target, and a lock in it admits one command. So a repeated command
@@ -23,10 +26,10 @@ use std::time::Duration;
 
 /// In the staging directory: the clone, and later what it has replaced.
 pub(super) const TREE: &str = "tree";
-/// There too: the clones of files with several names, by the inode numbers of their sources.
-/// For a single file, its clone until that is complete.
+/// In the staging directory: the clones of files with several names, by the inode numbers of their
+/// sources. For a single file, its clone until that is complete.
 pub(super) const LINKS: &str = "links";
-/// There too: the file that the command locks.
+/// In the staging directory: the file that the command locks.
 const LOCK: &str = "lock";
 /// The lock of a killed command can outlast it for a moment.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,11 +62,14 @@ impl<'a> Staging<'a> {
             return dir.refuse("it is not this user's private directory; remove it");
         }
         prepare(&dir)?;
+
         let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let lock = fs::openat(&dir.fd, LOCK, flags, PRIVATE_FILE);
         // The first error is the one to report.
         let lock = lock.inspect_err(|_| _ = fs::unlinkat(&home.fd, &name, AtFlags::REMOVEDIR));
         let lock = File::from(home.check(lock)?);
+
+        // A lock file without a name was removed by another command, and excludes no other.
         let polling = Polling::start(LOCK_TIMEOUT, LOCK_TIMEOUT / 50);
         loop {
             match fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -80,7 +86,7 @@ impl<'a> Staging<'a> {
 
     /// Whether it is this entry of a directory.
     pub(super) fn is_at(&self, dir: &Node, name: &OsStr) -> bool {
-        let [found, home] = [dir, self.home].map(|it| (it.stat.dev(), it.ino()));
+        let [found, home] = [dir, self.home].map(|node| (node.stat.dev(), node.ino()));
         name == self.name.as_str() && found == home
     }
 
@@ -103,7 +109,8 @@ impl<'a> Staging<'a> {
 
     /// Removes all clones, and a default ACL that new ones would inherit.
     pub(super) fn empty(&self) -> Result<()> {
-        [TREE, LINKS].iter().try_for_each(|name| self.dir.remove(name))?;
+        self.dir.remove(TREE)?;
+        self.dir.remove(LINKS)?;
         clear_xattrs(&self.dir, |_| false)
     }
 
@@ -155,9 +162,12 @@ fn create_file(
     // Most files then need no chmod. The staging directory keeps other users away.
     let mode = Mode::from_raw_mode(source.stat.mode() & 0o777) | PRIVATE_FILE;
     let target = File::from(source.check(fs::openat(&dir.fd, name, flags, mode))?);
+
     // The kernel has the attributes until the file gets data.
     let clone = dir.created(name, &target)?;
-    if !(is_admin && source.stat.len() <= SMALL_BYTES && clone_at_once(volume, source, &target)) {
+    let is_cloned =
+        is_admin && source.stat.len() <= SMALL_BYTES && clone_at_once(volume, source, &target);
+    if !is_cloned {
         let file = source.check(File::open(source.path()))?;
         source.check(Cloning { volume, source: file, target }.fill())?;
     }

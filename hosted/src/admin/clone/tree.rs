@@ -1,5 +1,8 @@
 //! Clones of trees, and clones that replace their target.
 //!
+//! A tree takes many calls to clone, and any of them can fail. So it is built in a staging
+//! directory beside the target. See `docs/clones.md` and `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * Nothing of the target is replaced before the whole clone is durable. Then one rename replaces
@@ -35,11 +38,13 @@ pub(super) fn clone(
             return in_place::replace(&open_volume(target, source)?, source, target, (dir, name));
         }
     }
+
     let volume = &open_volume(dir, source)?;
     let comparison = &Comparison::new(volume, source)?;
     let mut projects = Projects::new(comparison);
     let staging = Staging::begin(dir, Staging::name_for(name), |_| Ok(()))?;
-    let check = || target.iter().try_for_each(|it| replaced::check(it, &staging, false));
+
+    let check = || target.iter().try_for_each(|old| replaced::check(old, &staging, false));
     let published = check().and_then(|()| {
         staging.empty()?;
         let links = staging.dir.private_dir(LINKS)?;
@@ -47,10 +52,13 @@ pub(super) fn clone(
         let clone = walk.copy(source, &staging.dir, TREE.as_ref(), Path::new(""))?;
         staging.dir.remove(LINKS)?;
         staging.sync()?;
+
         // A program may have begun to use the target during the build.
         check()?;
         rename(&staging.dir, TREE.as_ref(), dir, name, target.is_some()).map(|()| clone)
     });
+
+    // The staging directory now has the old target, or a clone that was not published.
     let removed = staging.remove();
     let mut clone = published.map_err(|why| if target.is_some() { advise(why) } else { why })?;
     staging.sync()?;
@@ -61,21 +69,27 @@ pub(super) fn clone(
 
 /// Adds the remedy for what fails only because the exchange needs a second copy of everything.
 fn advise(why: String) -> String {
-    match [Error::Offline, Errno::DQUOT.into()].iter().any(|it| why.ends_with(&explain(*it))) {
-        true => format!("{why}; --in-place clones only what has changed"),
-        false => why,
+    let causes = [Error::Offline, Errno::DQUOT.into()];
+    if causes.iter().any(|cause| why.ends_with(&explain(*cause))) {
+        format!("{why}; --in-place clones only what has changed")
+    } else {
+        why
     }
 }
 
+/// Refuses a replacement that would delete the source, or whose target is probably a mistake.
 fn check_pair(source: &Node, target: &Node, is_forced: bool) -> Result<()> {
     if source.stat.file_type() != target.stat.file_type() {
         return target.refuse("it is not of the source's type; give the clone's own name");
     }
-    let [from, to] = [source, target].map(|it| it.check(resolve::canonical(&it.fd)));
-    let (from, to) = (from?, to?);
+
+    let [from, to] = [source, target].map(|node| node.check(resolve::canonical(&node.fd)));
+    let from = from?;
+    let to = to?;
     if kind_of(&source.stat) != InoKind::InView && from.starts_with(&to) {
         return target.refuse("replacing it would delete the source; choose another target");
     }
+
     // With cp, the target could be the directory that is to contain the copy.
     let live = live_path(&from);
     let is_same = live == to || live.file_name() == to.file_name() && !live.starts_with(&to);
@@ -92,7 +106,7 @@ fn check_pair(source: &Node, target: &Node, is_forced: bool) -> Result<()> {
 /// A canonical path without its `.snapshots/NAME`.
 fn live_path(path: &Path) -> PathBuf {
     let is_views =
-        |dir: &&Path| dir.metadata().is_ok_and(|it| matches!(kind_of(&it), InoKind::Views(_)));
+        |dir: &&Path| dir.metadata().is_ok_and(|stat| matches!(kind_of(&stat), InoKind::Views(_)));
     let Some(views) = path.ancestors().find(is_views) else { return path.to_owned() };
     parent(views).iter().chain(path.iter().skip(views.iter().count() + 1)).collect()
 }
@@ -102,9 +116,12 @@ fn rename(dir: &Node, name: &OsStr, to: &Node, new_name: &OsStr, exchanges: bool
     let attempt = || fs::renameat_with(&dir.fd, name, &to.fd, new_name, flags);
     match attempt() {
         // Only a writable directory can get another parent.
-        Err(Errno::ACCESS) => dir.existing(name)?.while_writable(|| match exchanges {
-            true => to.existing(new_name)?.while_writable(|| to.check(attempt())),
-            false => to.check(attempt()),
+        Err(Errno::ACCESS) => dir.existing(name)?.while_writable(|| {
+            if exchanges {
+                to.existing(new_name)?.while_writable(|| to.check(attempt()))
+            } else {
+                to.check(attempt())
+            }
         }),
         result => to.check(result),
     }
@@ -123,6 +140,8 @@ impl Walk<'_, '_> {
     /// Clones the source, which is at `path` below its top, and returns the clone.
     fn copy(&mut self, source: &Node, dir: &Node, name: &OsStr, path: &Path) -> Result<Node> {
         source.check_depth()?;
+
+        // A file with several names is cloned once. Its other names find that clone in `links`.
         let number = source.check(self.comparison.volume.ino_of(&source.fd))?.0.to_string();
         let is_linked = source.stat.nlink() > 1 && !source.stat.is_dir();
         if is_linked {
@@ -131,11 +150,13 @@ impl Walk<'_, '_> {
                 result => return source.check(result).and_then(|()| dir.existing(name)),
             }
         }
+
         let clone = create(self.comparison, source, dir, name)?;
         if is_linked {
             source.check(fs::linkat(&dir.fd, name, &self.links.fd, &number, AtFlags::empty()))?;
         }
         self.projects.note(source, path)?;
+
         for name in source.names()? {
             if let Some(child) = source.child(&name)?
                 && !self.staging.is_shown_by(self.comparison, (source, &name), &child)
@@ -143,6 +164,7 @@ impl Walk<'_, '_> {
                 self.copy(&child, &clone, &name, &path.join(&name))?;
             }
         }
+
         Attributes::of(source)?.give(&clone).map(|()| clone)
     }
 }

@@ -1,5 +1,8 @@
 //! The test of whether a file of the target has the data of its source.
 //!
+//! A restore in place keeps such a file, so a wrong match would leave the wrong data. See
+//! `docs/restore.md`.
+//!
 //! # Invariants
 //!
 //! * Equal sizes and times prove nothing. Data is the same if it is in the same blocks.
@@ -44,20 +47,23 @@ impl<'v> Comparison<'v> {
     /// Whether two inodes have the same type and contents. The source is no directory.
     pub(super) fn is_unchanged(&self, source: &Node, target: &Node) -> Result<bool> {
         let both = [source, target];
-        let [old, new] = both.map(|it| (it.stat.file_type(), it.stat.len(), it.stat.rdev()));
+        let [old, new] =
+            both.map(|node| (node.stat.file_type(), node.stat.len(), node.stat.rdev()));
         if old != new {
             return Ok(false);
         }
         if source.stat.is_symlink() {
-            let [old, new] = both.map(|it| it.check(readlinkat(&it.fd, "", [])));
+            let [old, new] = both.map(|link| link.check(readlinkat(&link.fd, "", [])));
             return Ok(old? == new?);
         }
         if !source.stat.is_file() {
             return Ok(true);
         }
-        let [old, new] = both.map(|it| it.check(versions(&it.fd)));
-        let (old, new) = (old?, new?);
-        let state = |it: Versions| (it.data_version, it.online_blocks + it.offline_blocks);
+
+        let [old, new] = both.map(|file| file.check(versions(&file.fd)));
+        let old = old?;
+        let new = new?;
+        let state = |file: Versions| (file.data_version, file.online_blocks + file.offline_blocks);
         match (old.offline_blocks, new.offline_blocks) {
             (0, 1..) => Ok(false),
             (0, 0) => match self.blocks(source) {
@@ -73,7 +79,7 @@ impl<'v> Comparison<'v> {
     fn blocks(&self, file: &Node) -> outrider_api::Result<Vec<(u64, u64, Option<u64>)>> {
         let mut ranges: Vec<(u64, u64, _)> = Vec::new();
         for extent in self.volume.extents_of(file.open()?)? {
-            let shift = extent.device_block.map(|it| it.wrapping_sub(extent.block));
+            let shift = extent.device_block.map(|at| at.wrapping_sub(extent.block));
             match ranges.last_mut() {
                 _ if extent.kind == ExtentKind::Unwritten => {}
                 Some((_, end, last)) if (*end, *last) == (extent.block, shift) => {
@@ -97,13 +103,14 @@ fn offset(source: &Node) -> Result<Option<u64>> {
         return Ok(None);
     }
     let path = source.check(resolve::canonical(&source.fd))?;
-    let mut below = match path.parent().zip(path.file_name()).filter(|_| !source.stat.is_dir()) {
-        Some((dir, name)) => {
+    let mut below = match path.parent().zip(path.file_name()) {
+        Some((dir, name)) if !source.stat.is_dir() => {
             let dir = Node::at(dir)?;
             dir.find_again(&(name.into(), source.ino())).map(|_| dir)?
         }
-        None => source.existing(".")?,
+        Some(_) | None => source.existing(".")?,
     };
+
     while !below.is_mount_point()? {
         let above = below.existing("..")?;
         match kind_of(&above.stat) {
