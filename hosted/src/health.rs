@@ -1,5 +1,9 @@
 //! A volume's health: one list of conditions for `status`, `doctor`, the gauge and the alerts.
 //!
+//! An operator must get the same answer from each of them. A *condition* is a named kind of
+//! problem with its remedy, and a function that finds its *cases* in what was observed. See
+//! `docs/reference/conditions.md`.
+//!
 //! ```text
 //! Observations --> CONDITIONS --> Verdict --> status, doctor, outrider_condition
 //!                      +--------------------> alerts.yaml, conditions.md

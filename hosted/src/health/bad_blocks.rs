@@ -37,7 +37,9 @@ fn first_of(blocks: &[&BadBlock]) -> Option<String> {
 
 /// The lost blocks in the leader's list, or the errors of the last scrub.
 pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let (device, Some(list)) = (observations.device, &answer.bad_blocks) else { return Vec::new() };
+    let Some(list) = &answer.bad_blocks else { return Vec::new() };
+    let device = observations.device;
+
     let lost = list.blocks.iter().filter(|bad| !bad.is_recovered);
     let is_awaited =
         |bad: &&BadBlock| (bad.kind, bad.cause) == (Magic::JournalEntry, Cause::Unreadable);
@@ -50,19 +52,21 @@ pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Ve
         ));
     }
     if let Some(blocks) = first_of(&lost) {
-        let effect = match lost.iter().all(|bad| bad.kind == Magic::Super) {
-            true => "No file is affected",
-            false => "Requests that need the contents fail with EIO",
+        let effect = if lost.iter().all(|bad| bad.kind == Magic::Super) {
+            "No file is affected"
+        } else {
+            "Requests that need the contents fail with EIO"
         };
         problems.push(format!("{blocks}. {effect}; {}", repair(device)));
     } else if let errors @ 1.. = list.summary.scrub_findings.get() {
         // The leader knows only their number.
-        let remedy = match observations.has_snapshots {
-            true => format!(
+        let remedy = if observations.has_snapshots {
+            format!(
                 "follow its advice: errors in snapshots need only `outrider snapshot delete`. Then \
                  run `outrider scrub {device}`, which clears this"
-            ),
-            false => repair(device),
+            )
+        } else {
+            repair(device)
         };
         problems.push(format!(
             "the last scrub found {}, which `outrider check {device}` lists; {remedy}",
@@ -172,8 +176,10 @@ pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> St
         return "\nBad blocks and last scrub: unknown to this version of the leader.\n".to_owned();
     };
     let mut text = "\n".to_owned();
-    for bad in list.blocks.iter().filter(|_| list.blocks.len() > 1) {
-        text += &format!("{}: {bad}\n", if bad.is_recovered { "healing" } else { "lost" });
+    if list.blocks.len() > 1 {
+        for bad in &list.blocks {
+            text += &format!("{}: {bad}\n", if bad.is_recovered { "healing" } else { "lost" });
+        }
     }
     if let healed @ 1.. = list.summary.healed.get() {
         text += &format!("Bad blocks that this leader has healed: {healed}.\n");

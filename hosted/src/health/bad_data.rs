@@ -54,9 +54,10 @@ impl BadFile {
 
     fn value(&self) -> Value {
         let ranges = |fault| {
-            let bytes = self.ranges.iter().filter(|it| it.fault == fault).map(bad_data::bytes);
+            let bytes =
+                self.ranges.iter().filter(|range| range.fault == fault).map(bad_data::bytes);
             Vec::from_iter(
-                bytes.map(|it| json!({ "offset": it.start, "bytes": it.end - it.start })),
+                bytes.map(|span| json!({ "offset": span.start, "bytes": span.end - span.start })),
             )
         };
         json!({
@@ -133,7 +134,8 @@ impl BadFiles {
     /// The inode, the fault, the offset, the length and the file of each entry.
     pub(crate) fn rows(&self) -> Vec<[String; 5]> {
         let row = |ino: String, range: &BadRange, name: String| {
-            let (bytes, dash) = (bad_data::bytes(range), || "-".to_owned());
+            let bytes = bad_data::bytes(range);
+            let dash = || "-".to_owned();
             let fault = match range.fault {
                 Fault::Corrupt => "corrupt",
                 Fault::Unreadable => "unreadable",
@@ -189,9 +191,10 @@ impl<'d> Places<'d> {
 
     /// Whether an entry's own file still has some of its blocks, or that is unknown.
     fn may_have(&mut self, range: &BadRange) -> bool {
-        match self.is_live(range.ino) {
-            true => self.paths.has(*range) != Some(false),
-            false => self.snapshots.is_none() || self.view_with(range.ino).is_some(),
+        if self.is_live(range.ino) {
+            self.paths.has(*range) != Some(false)
+        } else {
+            self.snapshots.is_none() || self.view_with(range.ino).is_some()
         }
     }
 
@@ -240,7 +243,10 @@ fn remedy(files: &[BadFile]) -> String {
 /// The cases of the condition.
 pub(super) fn problems(BadFiles { files, has_more, error, .. }: &BadFiles) -> Vec<String> {
     let mut names = Vec::from_iter(files.iter().take(NAMED_MAX).map(BadFile::name));
-    names.extend((files.len() > NAMED_MAX).then(|| "...".to_owned()));
+    if files.len() > NAMED_MAX {
+        names.push("...".to_owned());
+    }
+
     let listed = format!(
         "corrupt or unreadable data in {} ({}); {}",
         plural(files.len() as u64, "file"),

@@ -86,7 +86,8 @@ pub(super) fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> V
 
 /// Reports that offline data is not being staged.
 pub(super) fn data_waits(answer: &LeaderStatus) -> Option<String> {
-    let (count, longest) = (answer.status.data_waiters, millis(answer.status.data_wait_ms));
+    let count = answer.status.data_waiters;
+    let longest = millis(answer.status.data_wait_ms);
     let what =
         if count == 1 { "1 request waits".to_owned() } else { format!("{count} requests wait") };
     (longest >= LONG_DATA_WAIT).then(|| {
@@ -123,13 +124,17 @@ pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) ->
     let describe = |client: &ClientStatusRecord| {
         let name = observations.names.client(client);
         let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
-        let (bytes, device, number) = (size::show(bytes), observations.device, client.client);
+        let bytes = size::show(bytes);
+        let device = observations.device;
+        let number = client.client;
+
         let failed = match client.fences_failed.get() {
             0 => String::new(),
             1 => ". The fencing program has failed once".to_owned(),
             times => format!(". The fencing program has failed {times} times"),
         };
-        let writes = retained(client).map_or(String::new(), |it| format!(". {}", it.consequence()));
+        let writes =
+            retained(client).map_or(String::new(), |files| format!(". {}", files.consequence()));
         format!(
             "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
              off and run `outrider fenced {device} {number}`{writes}{failed}"
@@ -148,7 +153,8 @@ pub(super) fn clocks(observations: &Observations<'_>, answer: &LeaderStatus) -> 
         };
         let apart = Duration::from_millis(clock.abs_diff(observations.clock_ms));
         if clock > 0 && apart >= CLOCK_SKEW_MAX {
-            let (host, apart) = (observations.names.host(client), duration(apart));
+            let host = observations.names.host(client);
+            let apart = duration(apart);
             let order = if clock < observations.clock_ms { "behind" } else { "ahead of" };
             named.push(format!(
                 "the clock of {host} is {apart} {order} this host's, so file times will be wrong; \

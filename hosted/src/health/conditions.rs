@@ -206,7 +206,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Run `outrider thaw`.",
         alert: Alert::AfterMinutes(5),
         check: WithLeader(|seen, leader| {
-            Vec::from_iter(leader.health.and_then(|it| silence::frozen(seen.device, &it)))
+            Vec::from_iter(leader.health.and_then(|health| silence::frozen(seen.device, &health)))
         }),
     },
     Condition {

@@ -31,7 +31,7 @@ pub(super) fn failing(observations: &Observations<'_>) -> Vec<String> {
 /// What is wrong with a reported export at this time, with the remedy.
 fn problem(export: &Value, clock_ms: u64) -> Option<String> {
     let state = export["state"].as_str()?;
-    let problem = export["problem"].as_str().filter(|_| state != "blocked");
+    let problem = if state == "blocked" { None } else { export["problem"].as_str() };
     let what = match (state, export["reason"].as_str().or(problem)) {
         ("lost" | "blocked" | "outdated" | "stuck", Some(reason)) => {
             format!("is {state}: {reason}")
@@ -47,7 +47,8 @@ fn problem(export: &Value, clock_ms: u64) -> Option<String> {
                 Age::Past(age) => format!("{} ago", duration(age)),
                 Age::Future(_) => "before this host's clock was set back".to_owned(),
             };
-            let (count, why) = (&export["errors"], export["last_error"].as_str()?);
+            let count = &export["errors"];
+            let why = export["last_error"].as_str()?;
             format!("failed a request {when} ({count} so far): {why}; check its guest")
         }
     };

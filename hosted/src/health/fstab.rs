@@ -18,7 +18,7 @@ pub(crate) struct Entry {
 /// The entries that are not in the mount table. A host need not have an fstab.
 pub(crate) fn unmounted(table: &[MountEntry]) -> Result<Vec<Entry>, Failure> {
     let is_absent = |entry: &Entry| {
-        let is_mounted = |at| table.iter().any(|it| it.is_outrider() && it.path == at);
+        let is_mounted = |at| table.iter().any(|mount| mount.is_outrider() && mount.path == at);
         !resolve(table, &entry.at).is_ok_and(is_mounted)
     };
     let text = match fs::read("/etc/fstab") {
@@ -43,8 +43,11 @@ pub(crate) fn missing(device: &Path, volume: &Super) -> Result<Vec<PathBuf>, Fai
 
 fn parse(line: &[u8]) -> Option<Entry> {
     let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-    let (source, at, kind) = (fields.next()?, fields.next()?, fields.next()?);
+    let source = fields.next()?;
+    let at = fields.next()?;
+    let kind = fields.next()?;
     let mut options = fields.next().unwrap_or_default().split(|byte| *byte == b',');
+
     let is_wanted = !source.starts_with(b"#")
         && matches!(kind, b"outrider" | b"fuse.outrider" | b"fuseblk.outrider")
         && !options.any(|option| matches!(option, b"noauto" | b"x-systemd.automount"));

@@ -1,5 +1,9 @@
 //! The problems that nodes have [reported](outrider_core::format::incident).
 //!
+//! Some faults, such as a lost write, cannot be observed later, so a node reports each as an
+//! *incident*. This module decides which of them still degrade the volume, and describes them. See
+//! `docs/incidents.md`.
+//!
 //! # Invariants
 //!
 //! * A loss is a problem until it is accepted. Any other incident is one for [`RECENT`], or until
@@ -105,9 +109,10 @@ fn problems(seen: &Observations<'_>, kinds: &[Option<IncidentKind>], remedy: &st
         |incident: &&Incident| kinds.contains(&incident.kind()) && is_open(incident, seen.clock_ms);
     let problem = |incident: &Incident| {
         let accept = format!("`outrider incidents accept {} {}`", seen.device, kind_name(incident));
-        let end = match incident.is_loss() || age(incident, seen.clock_ms).is_none() {
-            true => format!("run {accept}"),
-            false => format!("wait {}, or run {accept}", duration(RECENT)),
+        let end = if incident.is_loss() || age(incident, seen.clock_ms).is_none() {
+            format!("run {accept}")
+        } else {
+            format!("wait {}, or run {accept}", duration(RECENT))
         };
         format!("{}; {remedy}. Then {end}", describe(incident, seen))
     };

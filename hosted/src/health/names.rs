@@ -48,9 +48,12 @@ impl Names {
     pub(crate) fn host(&self, client: &ClientStatusRecord) -> String {
         let name =
             self.client_info(client).map(|info| plain(info.host())).filter(|name| !name.is_empty());
-        name.unwrap_or_else(|| match self.here.contains(&HostId(client.host_id)) {
-            true => "this host".to_owned(),
-            false => format!("host {}", &show_id(client.host_id)[..8]),
+        name.unwrap_or_else(|| {
+            if self.here.contains(&HostId(client.host_id)) {
+                "this host".to_owned()
+            } else {
+                format!("host {}", &show_id(client.host_id)[..8])
+            }
         })
     }
 
@@ -79,7 +82,10 @@ pub(crate) fn plain(bytes: &[u8]) -> String {
 /// Formats a duration.
 pub(crate) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86400;
+
     match (days, hours, minutes, seconds) {
         (0, 0, 0, 0) => format!("{} ms", time.as_millis()),
         (0, 0, 0, _) => format!("{seconds} s"),

@@ -33,7 +33,8 @@ impl Progress<'_> {
 
     /// How far it is behind, if that is known.
     fn behind(&self, seen: &Observations<'_>) -> Option<Duration> {
-        self.age(seen).past().filter(|_| self.has_state)
+        let age = self.age(seen).past()?;
+        self.has_state.then_some(age)
     }
 
     fn oldest_name(&self) -> Option<&str> {
@@ -50,15 +51,17 @@ fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
 
     // An old leader does not keep what the volume remembers up to date.
     let is_current = seen.leader.is_ok_and(|leader| leader.stored_health.is_some());
-    for (name, known) in seen.health.replicas().filter(|_| is_current) {
-        let listed = all.iter().position(|replica| replica.name == name);
-        let oldest = listed.and_then(|at| all.remove(at).oldest);
-        all.push(Progress {
-            name,
-            time_s: known.time_s.get(),
-            has_state: known.has_state(),
-            oldest,
-        });
+    if is_current {
+        for (name, known) in seen.health.replicas() {
+            let listed = all.iter().position(|replica| replica.name == name);
+            let oldest = listed.and_then(|at| all.remove(at).oldest);
+            all.push(Progress {
+                name,
+                time_s: known.time_s.get(),
+                has_state: known.has_state(),
+                oldest,
+            });
+        }
     }
 
     all.sort_by_key(|replica| replica.time_s);
@@ -96,12 +99,12 @@ pub(super) fn behind(seen: &Observations<'_>) -> Vec<String> {
 /// Reports the replicas whose snapshots are on the way to filling the volume.
 pub(super) fn holding(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
     let show = |blocks: u64| size::show(blocks.saturating_mul(BLOCK_BYTES as u64));
-    let texts = seen.replica_space.iter().map(|it| {
+    let texts = seen.replica_space.iter().map(|held| {
         format!(
             "the replica {:?} holds about {} while {} is free, and cannot be updated once the \
              volume is full: {SPACE_REMEDY}",
-            it.replica,
-            show(it.blocks),
+            held.replica,
+            show(held.blocks),
             show(answer.space.blocks_free)
         )
     });
@@ -129,8 +132,9 @@ pub(crate) fn value(seen: &Observations<'_>) -> Value {
             "behind_seconds": replica.behind(seen).map(|age| age.as_secs()),
         })
     };
-    match seen.leader.is_ok_and(|leader| leader.snapshots.is_ok()) {
-        true => all(seen).iter().map(one).collect(),
-        false => Value::Null,
+    if seen.leader.is_ok_and(|leader| leader.snapshots.is_ok()) {
+        all(seen).iter().map(one).collect()
+    } else {
+        Value::Null
     }
 }

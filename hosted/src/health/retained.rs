@@ -36,8 +36,12 @@ impl Retained {
 
     fn of(mut declarations: Declarations, clients: &[ClientStatusRecord]) -> Vec<Retained> {
         let retained = |record: &ClientStatusRecord| {
-            let (client, left_ms) = (record.client.get(), record.locked_ms.get());
-            let inodes = declarations.remove(&client).filter(|it| left_ms > 0 && !it.is_empty())?;
+            let client = record.client.get();
+            let left_ms = record.locked_ms.get();
+            let inodes = declarations.remove(&client)?;
+            if left_ms == 0 || inodes.is_empty() {
+                return None;
+            }
             Some(Retained { client, inodes, left_ms: (left_ms < u32::MAX).then_some(left_ms) })
         };
         clients.iter().filter_map(retained).collect()
@@ -58,9 +62,8 @@ impl Retained {
 
     /// The client, the time limit and the inodes, for a table.
     pub(crate) fn cells(&self) -> Vec<String> {
-        let range = |[first, last]: &[u64; 2]| match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
+        let range = |[first, last]: &[u64; 2]| {
+            if first == last { first.to_string() } else { format!("{first}-{last}") }
         };
         vec![
             format!("client {}", self.client),

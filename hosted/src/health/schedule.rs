@@ -24,13 +24,16 @@ pub(super) fn early(seen: &Observations<'_>) -> Option<String> {
 /// Reports that the last run has left its hour without a snapshot.
 pub(super) fn failed(seen: &Observations<'_>) -> Option<String> {
     let record = &seen.stored.schedule;
-    let (since, device) = (show_time(record.failed_s.get()), seen.device);
-    let remedy = match record.failure == Outcome::NoSpace as u8 {
-        true => format!(
+    let since = show_time(record.failed_s.get());
+    let device = seen.device;
+
+    let remedy = if record.failure == Outcome::NoSpace as u8 {
+        format!(
             " for lack of space; delete files or snapshots, or enlarge the volume, and run \
              `outrider snapshot auto {device}`"
-        ),
-        false => format!("; `outrider snapshot auto {device}` tries again, and says why"),
+        )
+    } else {
+        format!("; `outrider snapshot auto {device}` tries again, and says why")
     };
     (record.failure != 0).then(|| format!("no snapshot could be created since {since}{remedy}"))
 }
@@ -39,10 +42,13 @@ pub(super) fn failed(seen: &Observations<'_>) -> Option<String> {
 pub(super) fn missed(seen: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let schedule = Schedule(seen.stored.schedule);
     let period_s = schedule.rules().period_hours() * HOUR_S;
-    let hours = answer.snapshots.as_ref().ok()?.iter().filter_map(|it| hour_of(it.spec.name));
+    let snapshots = answer.snapshots.as_ref().ok()?;
+    let hours = snapshots.iter().filter_map(|snapshot| hour_of(snapshot.spec.name));
+
     // A date from a clock that was ahead must not hide a stopped timer.
     let times = hours.map(|hour| hour * HOUR_S).chain([schedule.0.since_s.get()]);
     let last_s = times.filter(|time_s| *time_s <= now_s(seen) + HOUR_S).max();
+
     let is_expected =
         schedule.is_set() && schedule.0.failure == 0 && answer.status.leading_ms >= START_MS;
     let is_recent = last_s.is_some_and(|last_s| now_s(seen) / period_s - last_s / period_s <= 1);

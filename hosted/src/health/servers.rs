@@ -32,10 +32,13 @@ pub(crate) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) 
     let Some(voter) = find(SlotState::Down).or(voters.first()) else {
         return "no server is running".to_owned();
     };
-    let (slot, at) = (voter.slot, SocketAddr::from(voter.at).ip());
-    let copy = match has_led {
-        true => format!(" (unless {device} is a copy of a volume that is served elsewhere)"),
-        false => String::new(),
+
+    let slot = voter.slot;
+    let at = SocketAddr::from(voter.at).ip();
+    let copy = if has_led {
+        format!(" (unless {device} is a copy of a volume that is served elsewhere)")
+    } else {
+        String::new()
     };
     format!(
         "no server is running; on the host with address {at}, run `outrider server --slot {slot} \
@@ -45,7 +48,9 @@ pub(crate) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) 
 
 /// The remedy for a corrupt quorum block.
 fn remedy(device: &str, voter: &ServerSlot) -> String {
-    let (slot, at) = (voter.slot, voter.at);
+    let slot = voter.slot;
+    let at = voter.at;
+
     // The block was the only record of the address of a server that was added online.
     let (at, option) = match at.port {
         0 => ("address lost".to_owned(), " --address ADDR:PORT"),
@@ -70,7 +75,8 @@ pub(super) fn corrupt(observations: &Observations<'_>) -> Vec<String> {
 
 /// Reports a slow device.
 pub(super) fn slow(observations: &Observations<'_>) -> Option<String> {
-    let (device, took) = (observations.device, duration(observations.slowest_read));
+    let device = observations.device;
+    let took = duration(observations.slowest_read);
     (observations.slowest_read >= SLOW_READ).then(|| {
         format!("{device} took {took} to read a 4 KiB block; check the device and the path to it")
     })
@@ -80,7 +86,8 @@ pub(super) fn slow(observations: &Observations<'_>) -> Option<String> {
 pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
     let is_missing = |voter: &&ServerSlot| voter.state == SlotState::Down;
     let describe = |voter: &ServerSlot| {
-        let (slot, device) = (voter.slot.number(), observations.device);
+        let slot = voter.slot.number();
+        let device = observations.device;
         format!(
             "the server of slot {slot} ({}) is down and cannot take over; run `outrider server \
              --slot {slot} {device}` on its host",

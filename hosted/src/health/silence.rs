@@ -22,21 +22,23 @@ pub(crate) fn evictable_in(answer: &LeaderStatus, client: &ClientStatusRecord) -
 
 /// What becomes of a silent client, after its name.
 pub(crate) fn outlook(answer: &LeaderStatus, client: &ClientStatusRecord) -> String {
-    let (left, earliest) = (client.awaited_ms.get(), answer.evictable_in_ms(client));
-    match answer.silent_ms(client).filter(|_| answer.is_courtesy(client)) {
-        Some(silent) => format!(
+    let left = client.awaited_ms.get();
+    let earliest = answer.evictable_in_ms(client);
+
+    match answer.silent_ms(client) {
+        Some(silent) if answer.is_courtesy(client) => format!(
             "has been unresponsive for {} and is a courtesy client: it will be evicted when \
              another client needs its locks, or in {}",
             show_ms(silent),
             show_ms(left)
         ),
-        None if earliest < left => format!(
+        _ if earliest < left => format!(
             "is unresponsive and will be evicted in {} if another client needs its locks, \
              otherwise in {}",
             show_ms(earliest),
             show_ms(left)
         ),
-        None => format!("is unresponsive and will be evicted in {}", show_ms(left)),
+        _ => format!("is unresponsive and will be evicted in {}", show_ms(left)),
     }
 }
 

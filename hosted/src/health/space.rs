@@ -14,7 +14,8 @@ const NEARLY_FULL: u64 = 95;
 
 /// The volume's usage in percent.
 pub(super) fn used(answer: &LeaderStatus) -> u64 {
-    let (all, free) = (answer.space.blocks.max(1), answer.space.blocks_free);
+    let all = answer.space.blocks.max(1);
+    let free = answer.space.blocks_free;
     u64::try_from(u128::from(all.saturating_sub(free)) * 100 / u128::from(all)).unwrap_or(100)
 }
 
@@ -55,7 +56,8 @@ pub(super) fn held(answer: &LeaderStatus) -> String {
     if answer.snapshots.as_ref().is_ok_and(Vec::is_empty) {
         return String::new();
     }
-    let names = answer.replicas().into_iter().flatten().map(|it| format!("{:?}", it.name));
+    let names =
+        answer.replicas().into_iter().flatten().map(|replica| format!("{:?}", replica.name));
     let exception = names.reduce(|all, next| format!("{all} or {next}")).map(|names| {
         format!(
             " that is not for the replica {names}; if a replica holds the space, {SPACE_REMEDY}"
@@ -72,7 +74,7 @@ pub(super) fn held(answer: &LeaderStatus) -> String {
 /// Reports unreadable records of snapshots, or a deletion that waits for a client.
 pub(super) fn snapshots(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let closing = match &answer.snapshots {
-        Ok(all) => all.iter().find(|it| it.state == SnapshotState::Closing)?,
+        Ok(all) => all.iter().find(|snapshot| snapshot.state == SnapshotState::Closing)?,
         Err(ErrorCode::Busy) => return None,
         Err(error) => {
             return Some(format!(
@@ -82,7 +84,9 @@ pub(super) fn snapshots(observations: &Observations<'_>, answer: &LeaderStatus) 
             ));
         }
     };
-    let silent = answer.clients.iter().find(|it| !it.is_connected() && !it.is_evicted())?;
+
+    let silent =
+        answer.clients.iter().find(|client| !client.is_connected() && !client.is_evicted())?;
     Some(format!(
         "the deletion of the snapshot {:?} waits until {} answers or is evicted",
         closing.spec.name,

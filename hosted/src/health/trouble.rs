@@ -17,8 +17,8 @@ const ABORT: &str = "on that host, save `outrider doctor --report FILE` for a bu
 
 /// The paths of the inodes that the reports name.
 pub(crate) fn paths(device: &Path, answer: &LeaderStatus) -> BTreeMap<u64, String> {
-    let inodes = |it: &TroubleRecord| {
-        [it.request_ino.get(), it.refusal_ino.get(), locked_inode(it).unwrap_or(0)]
+    let inodes = |report: &TroubleRecord| {
+        [report.request_ino.get(), report.refusal_ino.get(), locked_inode(report).unwrap_or(0)]
     };
     let mut paths = Paths::new(device);
     let named = answer.troubles.iter().flat_map(inodes).filter(|ino| *ino > 0);
@@ -27,7 +27,8 @@ pub(crate) fn paths(device: &Path, answer: &LeaderStatus) -> BTreeMap<u64, Strin
 
 /// The inode of the stalled revocation: the only one of its lock, or that of the stalled request.
 fn locked_inode(report: &TroubleRecord) -> Option<u64> {
-    let (lock, ino) = (LockName::parse(&report.lock.into()).ok()?, report.request_ino.get());
+    let lock = LockName::parse(&report.lock.into()).ok()?;
+    let ino = report.request_ino.get();
     if let Scope::Inode(only) = lock.scope() {
         return Some(only.0);
     }
@@ -40,7 +41,7 @@ fn reports<'a>(
     answer: &'a LeaderStatus,
 ) -> impl Iterator<Item = (String, &'a TroubleRecord)> {
     answer.troubles.iter().filter_map(|report| {
-        let client = answer.clients.iter().find(|it| it.client == report.client)?;
+        let client = answer.clients.iter().find(|record| record.client == report.client)?;
         client.is_connected().then(|| (names.client(client), report))
     })
 }
@@ -88,7 +89,7 @@ pub(super) fn requests(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<St
             on_file(&seen.names, report.request_ino.get()),
         )
     };
-    reports(&seen.names, answer).filter(|(_, it)| it.requests != 0).map(describe).collect()
+    reports(&seen.names, answer).filter(|(_, report)| report.requests != 0).map(describe).collect()
 }
 
 /// The longest stalled revocation of each mount.
@@ -109,7 +110,10 @@ pub(super) fn revocations(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec
             word(&report.phase),
         )
     };
-    reports(&seen.names, answer).filter(|(_, it)| it.revocations != 0).map(describe).collect()
+    reports(&seen.names, answer)
+        .filter(|(_, report)| report.revocations != 0)
+        .map(describe)
+        .collect()
 }
 
 /// The mounts whose calls keep failing with ENOSPC.
@@ -124,5 +128,5 @@ pub(super) fn refusals(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<St
             held(answer),
         )
     };
-    reports(&seen.names, answer).filter(|(_, it)| it.refusals != 0).map(describe).collect()
+    reports(&seen.names, answer).filter(|(_, report)| report.refusals != 0).map(describe).collect()
 }

@@ -69,17 +69,19 @@ pub(crate) struct Verdict {
 
 /// Derives the verdict from the observations.
 pub(crate) fn evaluate(observations: &Observations<'_>) -> Verdict {
-    let of = |condition: &'static Condition| {
+    let findings_of = |condition: &'static Condition| {
         let cases = condition.cases(observations).unwrap_or_default();
         cases.into_iter().map(move |text| Finding { condition, text })
     };
-    let mut findings: Vec<Finding> = CONDITIONS.iter().flat_map(of).collect();
+    let mut findings: Vec<Finding> = CONDITIONS.iter().flat_map(findings_of).collect();
     findings.sort_by_key(|finding| finding.condition.severity);
+
     let state = match findings.first().map(|worst| worst.condition.severity) {
         Some(Severity::Down) => State::Down,
         Some(Severity::Degraded) => State::Degraded,
         Some(Severity::Advice) | None => State::Healthy,
     };
+
     let problems = findings.iter().filter(|finding| !finding.is_advice());
     let reasons = match (state, observations.leader) {
         (State::Healthy, Ok(answer)) => vec![summary(answer)],

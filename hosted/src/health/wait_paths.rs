@@ -29,7 +29,8 @@ impl WaitPaths {
         leader: &VerifiedLeader,
         waits: &[LockWaitRecord],
     ) -> WaitPaths {
-        let scope = |wait: &LockWaitRecord| LockName::parse(&wait.name.into()).map(|it| it.scope());
+        let scope =
+            |wait: &LockWaitRecord| LockName::parse(&wait.name.into()).map(|lock| lock.scope());
         let in_groups = waits.iter().filter(|wait| matches!(scope(wait), Ok(Scope::Group(_))));
         let clients: BTreeSet<u64> = in_groups.map(|wait| wait.waiter.get()).collect();
         let began = Instant::now();
