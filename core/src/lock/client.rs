@@ -5,7 +5,8 @@
 //! the oldest of too many idle locks. An operation's use of a lock, or its wait for one, is a
 //! *hold*. `docs/internals/routes.md` follows a grant and a revocation through all files.
 //!
-//! Revocation has phases. Asterisks mark the work of the owner, the client's `Mount`:
+//! Revocation has phases. Asterisks mark the work of the *owner*: the client's `Mount`, which
+//! contains this lock client. `to` is the mode that the client may keep.
 //!
 //! ```text
 //!         acquire           Grant                      Revoke
@@ -25,6 +26,9 @@
 //!         Release(kept = `to`)
 //! ```
 //!
+//! A second revoke can lower `to`. The phase then stays, but Drain goes back to InvalidatePages if
+//! pages lie beyond the new mode, and a pass of DropItems that has begun is repeated.
+//!
 //! The mode changes only at the end. Until then the client *holds* the lock, and reports it as held
 //! to a new leader.
 //!
@@ -33,9 +37,11 @@
 //! * An operation is admitted only if `mode` covers its request and the lease is valid. Only
 //!   messages of the current `term` change `mode`.
 //! * A grant admits all its waiters before a following revoke is processed.
-//! * Nothing extends the grace period. From its end and that of the [`pages`] invalidation until
-//!   the release, no operation is admitted that `to` does not cover, except readers that the
-//!   invalidation of dentries may wait for.
+//! * No use of the lock extends the grace period. Only the *reply barrier* can outlast it: the wait
+//!   until the kernel's threads have applied the replies from before the revoke.
+//! * From the end of grace and of the [`pages`] invalidation until the release, no operation is
+//!   admitted that `to` does not cover, except readers that the invalidation of dentries may wait
+//!   for.
 //! * A release follows the commit of all writes under the lock, and an undisturbed pass of dropping
 //!   cached items.
 //! * A lock stops covering reads only after the kernel's caches under it are invalid: see
@@ -294,7 +300,8 @@ impl Lock {
         self.users != [0; 3]
     }
 
-    /// The end of the grace period if nothing else happens.
+    /// The end of the grace period if nothing else happens. It ends early once the lock has been
+    /// unused for `linger`.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
         mutant!(GraceExtended => let until = Instant(u64::MAX));
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };

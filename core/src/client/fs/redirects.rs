@@ -126,8 +126,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
     }
 
-    /// Whether these bytes of a pending file are redirected, so that they need not wait for a sync.
-    /// That fragments the file, and so ends when its extents have become short.
+    /// The policy for first overwrites: whether these bytes of a [pending](super::seals) file are
+    /// redirected, so that they need not wait for a sync. That fragments the file, and so ends when
+    /// its extents have become short. `bytes` is only the part of the write in this extent.
     fn saves_sync(
         &mut self,
         (ino, extent): (Ino, &FileExtent),

@@ -5,8 +5,9 @@
 //! phase waits for one of those conditions. The [lock client](super) has the diagram and the
 //! invariants, and `docs/internals/cluster/handovers.md` the times.
 //!
-//! No event moves a phase by itself. It changes the lock's state and calls `advance`, which derives
-//! the phase from that. So the order of the events does not matter.
+//! An event changes the lock's state and calls `advance`, which derives the next phase from that.
+//! Only the owner's answers touch the phase themselves: `on_durable` lets Drain ask for another
+//! commit, and `items_dropped` ends DropItems.
 
 use super::kernel_cache::CachedState;
 use super::{Action, Lock, LockClient, LockName, Mode, Phase, Revoke};
@@ -47,7 +48,8 @@ impl LockClient<'_> {
         self.advance(now, slot);
     }
 
-    /// Lets the grace period of a lock that is being revoked last at most this much longer.
+    /// Lets the grace period of a lock that is being revoked last at most this much longer, apart
+    /// from the reply barrier.
     pub fn shorten_grace(&mut self, now: Instant, name: &LockName, most: Duration) {
         let Some(slot) = self.table.find(name) else { return };
         if let Some(Revoke { phase: Phase::Grace { until }, .. }) =

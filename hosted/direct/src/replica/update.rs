@@ -6,6 +6,9 @@
 //! interrupted anywhere, and so it stores its progress. `docs/internals/storage/replicas.md` has
 //! the reasons.
 //!
+//! A block's *birth* is the era of snapshots in which it was written. A *unit* is the part of a
+//! file that one checksum covers.
+//!
 //! ```text
 //!   metadata --> plan --> file data --> checksums --> data without checksums --> list
 //!   fetched      by diffs  fetched      verified      compared again
@@ -17,8 +20,8 @@
 //!   birth never excludes it, because it may come from a snapshot that the replica does not list.
 //! * Each planned block is read back once: it passes a checksum, or is compared again.
 //! * The stored progress stays valid if snapshots leave the pending ones. None ever joins them.
-//! * After bad data or a lost block of the source, the pending snapshots are given up, because the
-//!   source cannot change them. An older one is only skipped.
+//! * If the goal has bad data or a lost block on the source, all pending snapshots are given up,
+//!   because the source cannot change them. If only an older one has, that one is skipped.
 
 use super::checksums::{Batch, Checksums};
 use super::error::{Error, Files};
@@ -134,7 +137,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
     /// Copies and lists the pending snapshots, and adds what is to be reported to `synced`.
     pub(super) fn run(mut self, synced: &mut Synced) -> Result<(), Error> {
         let goal = self.replica.state.pending.last().copied();
-        let result = self.copy().and_then(|()| self.list(goal.as_ref(), synced));
+        let result = self.copy().and_then(|()| self.list_pending(goal.as_ref(), synced));
 
         if let Err(Error::Deleted | Error::BadData(_) | Error::SourceCorrupt(_)) = result {
             mutant!(ReplicaKeepsBadPending => return result);
@@ -472,11 +475,11 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         for kept in self.writer.kept.iter() {
             unreadable.remove(kept.clone());
         }
-        self.settle(&unreadable, &copied)
+        self.judge_unconfirmed(&unreadable, &copied)
     }
 
     /// Decides on the snapshots with blocks that are unreadable on the source, or keep changing.
-    fn settle(&mut self, unreadable: &Blocks, unstable: &Blocks) -> Result<(), Error> {
+    fn judge_unconfirmed(&mut self, unreadable: &Blocks, unstable: &Blocks) -> Result<(), Error> {
         if unreadable.is_empty() && unstable.is_empty() {
             return Ok(());
         }
@@ -544,7 +547,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
     }
 
     /// Lists the pending snapshots that the source still has, and has it delete the old base.
-    fn list(&mut self, goal: Option<&Snapshot>, synced: &mut Synced) -> Result<(), Error> {
+    fn list_pending(&mut self, goal: Option<&Snapshot>, synced: &mut Synced) -> Result<(), Error> {
         assert!(self.writer.is_decided(), "no snapshot is listed while its blocks are held back");
 
         // A snapshot that has expired meanwhile may have been read after its blocks were reused.

@@ -3,17 +3,25 @@
 //! Most planned blocks are new, and are written as they come. But a new file can map *old* blocks:
 //! a clone, a file that was restored from a snapshot, or any file after a rebase or a new start. If
 //! the two copies of such a block differ, either may be the bad one, and the replica's may be the
-//! only good one. So that write waits until the checksums have been tried with both:
+//! only good one. So that write waits until the checksums have been tried with both.
+//!
+//! A block counts as old if it was born before the newest snapshot that the replica has ever
+//! listed, or if it has failed its checksum. A snapshot *reaches* the blocks that it maps. A
+//! *stand-in* is the zeros for a block that the source could not read. The replica's copy *may be
+//! good* if it is no stand-in, and either a listed snapshot reaches it, or it is not zero and the
+//! source's copy is suspect: the source knows it as bad, or both copies fail.
+//!
+//! The first row that fits applies:
 //!
 //! | the source's copy | the replica's copy | result |
 //! |---|---|---|
-//! | passes | fails, or no listed snapshot reaches it | written |
-//! | fails, or is unreadable | passes | kept |
-//! | is unreadable | has no checksum | kept; doubtful unless a listed snapshot reaches it |
-//! | otherwise | a listed snapshot reaches it, and it is no stand-in | kept, and doubtful |
-//! | is listed as bad | is not zero | kept, and doubtful |
-//! | fails | fails too, and is not zero | kept, and doubtful: the fault may be in another block |
-//! | otherwise | | written |
+//! | passes | passes too, and a listed snapshot reaches it | kept |
+//! | passes | any other | written |
+//! | any other | passes | kept |
+//! | is unreadable | may be good | kept |
+//! | any other | may be good | kept, and doubtful |
+//! | is unreadable | any other | doubtful, and not written, but not reported as kept |
+//! | any other | any other | written |
 //!
 //! # Invariants
 //!
@@ -140,7 +148,7 @@ impl<'d> Writer<'d> {
             self.verdicts = Some(verify_own(replica, &self.old)?);
         }
         let mine = self.verdicts.as_ref().map_or(Verdict::Unknown, |all| all.of(blkno));
-        self.settle(replica, blkno, theirs, (mine, Verdict::Unknown))
+        self.keep_or_write(replica, blkno, theirs, (mine, Verdict::Unknown))
     }
 
     /// Decides on the blocks that wait, and adds those that it writes to `copied`. The new blocks
@@ -172,7 +180,12 @@ impl<'d> Writer<'d> {
         })?;
 
         for (blkno, theirs) in undecided {
-            if self.settle(replica, blkno, theirs.as_ref(), (here.of(blkno), there.of(blkno)))? {
+            if self.keep_or_write(
+                replica,
+                blkno,
+                theirs.as_ref(),
+                (here.of(blkno), there.of(blkno)),
+            )? {
                 copied.insert(range(one(blkno)));
             }
         }
@@ -180,7 +193,7 @@ impl<'d> Writer<'d> {
     }
 
     /// Applies the module's table to one block. Returns whether it was written.
-    fn settle(
+    fn keep_or_write(
         &mut self,
         replica: &Replica<'_>,
         blkno: u64,

@@ -1,13 +1,19 @@
 //! Reads through the page cache, and changes of the file's size, take turns.
 //!
-//! Such a `read` takes no lock. It finds a page, then reads the size that the kernel has cached,
-//! and copies up to that. The kernel fills the last page of a file with zeros: it is *padded*. If
-//! the size lies beyond the page's data at that moment, the program gets zeros that the file never
-//! had. `docs/internals/mount/file-size.md` shows the races.
+//! A descriptor that reads through the page cache is *paged*; the [policy](super::policy) decides
+//! which are. Its `read` takes no lock. It finds a page, then reads the size that the kernel has
+//! cached, and copies up to that. The kernel fills the last page of a file with zeros: it is
+//! *padded*. If the size lies beyond the page's data at that moment, the program gets zeros that
+//! the file never had. `docs/internals/mount/file-size.md` shows the races.
 //!
 //! The kernel's size changes only through replies. So for a file with paged descriptors, this
 //! module decides when such a reply may be written. Locks move as for any other file, and so only
 //! this host waits.
+//!
+//! A reply waits for the threads that may be in a `read`, until there is *evidence* that they have
+//! gone on: a further request, or their state in `/proc`. Without a TTL for the attributes, each
+//! `read` *announces* itself by a GETATTR. The kernel may discard attributes that have waited. If
+//! those had a new mode or owner, this module also keeps the thread from going on with the old one.
 //!
 //! | module | knows |
 //! |---|---|
@@ -25,7 +31,8 @@
 //! * The kernel clears the rest of the last page when its size changes. It never does that to data
 //!   that a reader is copying.
 //! * A reply is checked and recorded in one step.
-//! * Only evidence ends a wait early. Without any, a thread is taken to have run after 0.5 s.
+//! * Only evidence ends a wait early. Without any, a thread is taken to have run after 0.5 s,
+//!   or later if it may have waited for a page.
 
 use super::byte_ranges::PageSize;
 use super::{Action, Kernel, Work};

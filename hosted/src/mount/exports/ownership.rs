@@ -48,7 +48,9 @@ use std::time::Duration;
 pub use steps::{Call, OpenImage};
 use steps::{DENIES_WRITES, HANDS_OVER, IS_EXPORTED, Stage, Step, TEST_PATH, UNLOCK, WRITES};
 
-/// How long a holder that responds may take to hand the locks over.
+/// How long a holder that responds may take to hand the locks over. After that, the attempts become
+/// slower, and a booting guest no longer yields to a migration. It is refused only after the
+/// volume's recovery time has passed too.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a call is repeated.
 const RETRY: Duration = Duration::from_millis(20);

@@ -24,7 +24,8 @@ impl<'a> Paths<'a> {
         Paths { lookups, manifest, known: HashMap::from([(ROOT, root)]) }
     }
 
-    /// All names of an inode. That of the root is empty.
+    /// All names of an inode, in the order of their directories' numbers and then of their
+    /// positions there. That of the root is empty.
     pub(crate) fn links(&self, ino: Ino) -> Result<Vec<Link>, Failure> {
         if let Some(link) = self.known.get(&ino) {
             return Ok(vec![link.clone()]);

@@ -8,14 +8,15 @@
 //! | raises the size | padded pages below it are dropped, and no reader holds one |
 //! | | no thread can still clear the last page for a smaller size |
 //! | lowers the size | the page that the kernel would clear is dropped |
-//! | | no writer can still raise it again |
+//! | has attributes | no earlier write can still raise the size beyond theirs |
+//! | announces a read | no local change of the size waits |
 //! | has attributes that a revoke has overtaken | the kernel has their size |
 //! | is that of a write | no short read is lowering the size |
 //! | has a padded page within the kernel's size | that size is lowered |
 //!
-//! For the last, the mount looks at the kernel's size through a file of its own, and makes the
-//! kernel ask for the attributes if that is too large. A mount that cannot do so sends the page if
-//! the kernel will honour the short reply. Otherwise it refuses the request.
+//! For the last, the mount stats the file through its own mount point, from the kernel's cache, and
+//! makes the kernel ask for the attributes if that size is too large. A mount that cannot do so
+//! sends the page if the kernel will honour the short reply. Otherwise it refuses the request.
 //!
 //! See `docs/internals/mount/file-size.md`.
 
