@@ -69,7 +69,7 @@ impl Readers {
         (thread, user): (u32, u32),
         reads_before: Option<u64>,
     ) {
-        if self.threads.len() == READERS_MAX {
+        if self.threads.len() >= READERS_MAX {
             self.threads.clear();
             self.add_unknown(Tick(0));
         }
