@@ -91,7 +91,8 @@ enum Task {
         arguments: Vec<String>,
     },
     /// Keep a volume full for a long time, with two mounts; then delete everything.
-    Soak {
+    #[command(visible_alias = "soak")]
+    FullVolume {
         /// Duration of the run.
         #[arg(long, default_value_t = 5.0)]
         minutes: f64,
@@ -108,6 +109,9 @@ enum Task {
     /// Run a workload while servers are killed, paused and partitioned; then verify every
     /// acknowledged change.
     Torture(stress::torture::Options),
+    /// Soak the whole product on hosts that fail too; needs root. The same as `torture --hosts`.
+    #[command(mut_arg("hosts", |hosts| hosts.long(None).index(1).required(true)))]
+    ProductSoak(stress::torture::Options),
     /// Upgrade a cluster under load from another version, node by node, then downgrade it; verify
     /// every acknowledged change.
     Upgrade(stress::upgrade::Options),
@@ -158,11 +162,13 @@ fn main() -> ExitCode {
     let done = match &task {
         Task::Qemu(options) => return end(cluster::run(Kind::Qemu, &tools, options)),
         Task::Hosted(options) => return end(cluster::run(Kind::Hosted, &tools, options)),
-        Task::Soak { minutes, seed, size, dev } => {
+        Task::FullVolume { minutes, seed, size, dev } => {
             let run = format!("--minutes {minutes} --seed {seed}");
-            return end(soak(&tools, &run, size, *dev));
+            return end(full_volume(&tools, &run, size, *dev));
         }
-        Task::Torture(options) => return end(stress::torture::run(&tools, options)),
+        Task::Torture(options) | Task::ProductSoak(options) => {
+            return end(stress::torture::run(&tools, options));
+        }
         Task::Upgrade(options) => stress::upgrade::run(&tools, options),
         Task::Releases(options) => stress::releases::run(&tools, options),
         Task::Boots(options) => stress::boots::run(&tools, options),
@@ -199,7 +205,7 @@ fn print_help(task: &str) -> Result<(), Failure> {
 }
 
 /// Runs the program `soak` on a cluster of processes.
-fn soak(tools: &tools::Tools, options: &str, size: &str, dev: bool) -> Result<u8, Failure> {
+fn full_volume(tools: &tools::Tools, options: &str, size: &str, dev: bool) -> Result<u8, Failure> {
     let program = tools::build_test_program("soak")?;
     let run = format!("'{}' {options}", program.display());
     let cluster =
