@@ -1,7 +1,7 @@
 //! All that works directly on a volume's device, without a server.
 //!
 //! * [`read`] has the readers of btrees, runs and manifests.
-//! * [`repair`] writes a new state from what is intact.
+//! * [`repair`](mod@repair) writes a new state from what is intact.
 //! * [`replica`] keeps a passive copy on another device. Its promotion is a repair.
 //!
 //! The [`Device`] is synchronous, so tests run all of this in memory.

@@ -155,7 +155,7 @@ impl<'s> Overlay<'s> {
         Overlay { store, entries, end: BlockNo(1), origin, has_old: false }
     }
 
-    /// Opens the overlay that [`plan`](super::plan()) left in `store`, and verifies all of it. A
+    /// Opens the overlay that [`plan`](crate::plan()) left in `store`, and verifies all of it. A
     /// plan for a clean volume leaves none.
     pub fn open(store: &'s mut dyn Device) -> Result<Overlay<'s>, Error> {
         if store.blocks() == 0 {
