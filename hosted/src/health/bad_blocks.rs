@@ -1,4 +1,8 @@
 //! Bad blocks and the last scrub in the status: as problems with remedies, as text and as JSON.
+//!
+//! A *bad block* is a block of metadata that is corrupt or unreadable. It is *healing* if its
+//! contents were recovered and the leader is rewriting them, and otherwise *lost*. File data is in
+//! [`bad_data`](super::bad_data). See `docs/recovery.md`.
 
 use super::names::duration;
 use super::observations::Observations;

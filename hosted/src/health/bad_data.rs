@@ -113,9 +113,15 @@ impl BadFiles {
         let heirs = heirs::search_briefly(device, &lost);
         // The search has a time of its own, which the names must not lose.
         places.paths = Paths::new(device);
-        match &heirs {
-            Some(heirs) => heirs.iter().for_each(|heir| places.add(&mut files, heir.range, false)),
-            None => lost.iter().for_each(|range| places.add(&mut files, *range, true)),
+        if let Some(heirs) = &heirs {
+            for heir in heirs {
+                places.add(&mut files, heir.range, false);
+            }
+        } else {
+            // The search has not ended, so some file may still have these blocks.
+            for range in lost {
+                places.add(&mut files, range, true);
+            }
         }
 
         let files = files.into_values().collect();

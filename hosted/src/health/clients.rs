@@ -1,4 +1,7 @@
 //! The problems of clients, as the leader sees them.
+//!
+//! A client that is slow, silent or evicted keeps locks and space that others need. Those others
+//! only notice a wait, so each text names the client that causes it. See `docs/failures.md`.
 
 use super::names::duration;
 use super::observations::Observations;
@@ -29,9 +32,9 @@ fn delays_recovery(answer: &LeaderStatus, client: &ClientStatusRecord) -> bool {
 
 /// The clients whose locks a new leader must recover before it grants any.
 pub(super) fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
-    let awaited = answer.clients.iter();
-    let mut awaited = awaited.filter(|at| delays_recovery(answer, at));
+    let mut awaited = answer.clients.iter().filter(|client| delays_recovery(answer, client));
     let first = awaited.next()?;
+
     let more = match awaited.count() {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -44,27 +47,36 @@ pub(super) fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -
     Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
 }
 
+/// The lock requests that have waited long for one client.
+#[derive(Default)]
+struct Blocked {
+    count: usize,
+    longest_ms: u32,
+    is_holder_evicted: bool,
+}
+
 /// Clients that have blocked other clients' lock requests for a long time.
 pub(super) fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let mut blocked: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
+    let mut by_holder: BTreeMap<u64, Blocked> = BTreeMap::new();
     for wait in &answer.waits {
         if millis(wait.waits_ms.get()) >= LONG_WAIT && wait.holder.get() > 0 {
-            let (count, longest, is_evicted) = blocked.entry(wait.holder.get()).or_default();
-            *count += 1;
-            *longest = (*longest).max(wait.waits_ms.get());
-            *is_evicted |= wait.flags & LockWaitRecord::HOLDER_EVICTED != 0;
+            let blocked = by_holder.entry(wait.holder.get()).or_default();
+            blocked.count += 1;
+            blocked.longest_ms = blocked.longest_ms.max(wait.waits_ms.get());
+            blocked.is_holder_evicted |= wait.flags & LockWaitRecord::HOLDER_EVICTED != 0;
         }
     }
-    let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
+
+    let describe = |(holder, blocked): (u64, Blocked)| {
         let client = answer.clients.iter().find(|client| client.client.get() == holder);
         let name =
             client.map_or(format!("client {holder}"), |client| observations.names.client(client));
-        let what = match count {
+        let what = match blocked.count {
             1 => "1 request".to_owned(),
             many => format!("{many} requests"),
         };
         let remedy = match client {
-            _ if is_evicted => {
+            _ if blocked.is_holder_evicted => {
                 "it is evicted, and keeps its write locks until it is fenced".to_owned()
             }
             Some(client) if client.is_connected() => {
@@ -78,10 +90,10 @@ pub(super) fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> V
         };
         format!(
             "{name} blocks {what} of other clients, the oldest for {}: {remedy}",
-            duration(millis(longest))
+            duration(millis(blocked.longest_ms))
         )
     };
-    blocked.into_iter().map(describe).collect()
+    by_holder.into_iter().map(describe).collect()
 }
 
 /// Reports that offline data is not being staged.

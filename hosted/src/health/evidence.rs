@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 /// The remedy for a source on the device.
 const DEVICE: &str = "check the device and the path to it, and run `outrider check`";
-/// The same for fixed blocks, which a check does not read.
+/// The remedy for a block at a fixed position, which a check does not read.
 const FIXED: &str = "check the device and the path to it; if blocks are bad, run `outrider repair`";
 
 /// The observations that are read from this host, and may fail.
@@ -24,7 +24,7 @@ pub(crate) struct Evidence {
     pub(crate) retained: Vec<Retained>,
     pub(crate) shortage: Option<Shortage>,
     pub(crate) mounts_missing: Vec<PathBuf>,
-    /// Those that could not be read, with their remedies.
+    /// The sources that could not be read, with their remedies.
     pub(crate) missing: Vec<String>,
 }
 

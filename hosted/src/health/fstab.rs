@@ -1,4 +1,7 @@
 //! The mounts that this host should have, according to fstab(5).
+//!
+//! If a mount fails at boot, programs use the empty directory below it and nothing else shows a
+//! fault. Only fstab tells that a mount is missing.
 
 use crate::failure::Failure;
 use crate::volume::device::uuid;

@@ -1,4 +1,7 @@
 //! What a command or an exporter has seen of a volume.
+//!
+//! The caller reads everything first, and the conditions only look at the result. So one verdict is
+//! the same in `status`, `doctor` and the metrics, and a test can give a condition any state.
 
 use super::bad_data::BadFiles;
 use super::names::Names;

@@ -1,4 +1,8 @@
 //! The problems that mounts report to the leader: stalled work, and calls that lack space.
+//!
+//! The leader cannot see a request that is stuck inside a mount. So each mount sends it a *report*,
+//! a [`TroubleRecord`], which has the number of cases of each kind and the details of one. A
+//! *refusal* is a call that failed with ENOSPC. See `docs/reference/conditions.md`.
 
 use super::names::{Names, duration, plain};
 use super::observations::Observations;
@@ -12,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+/// The last remedy for a mount that makes no progress.
 const ABORT: &str = "on that host, save `outrider doctor --report FILE` for a bug report, run \
                      `outrider umount -f`, and mount again";
 
@@ -46,6 +51,7 @@ fn reports<'a>(
     })
 }
 
+/// A name in a report, which is padded with zeros.
 fn word(field: &[u8]) -> String {
     plain(field.split(|byte| *byte == 0).next().unwrap_or_default())
 }
@@ -54,10 +60,12 @@ fn time(ms: u32) -> String {
     duration(Duration::from_millis(ms.into()))
 }
 
+/// The part of a text that names a file. Inode 0 means that there is none.
 fn on_file(names: &Names, ino: u64) -> String {
     if ino == 0 { String::new() } else { format!(" on {}", names.file(ino)) }
 }
 
+/// The part of a text that counts the stalled cases, if the described one is not alone.
 fn others(count: u32) -> String {
     if count > 1 { format!(" ({count} are stalled)") } else { String::new() }
 }
