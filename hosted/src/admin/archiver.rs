@@ -22,8 +22,9 @@ pub(crate) fn program() -> Command {
 /// known only on a host with the program and with a mount of the whole volume.
 pub(crate) fn wait_bytes(device: &Path) -> Option<u64> {
     let device = device.canonicalize().ok()?;
-    let mut all = mounts().ok()?.into_iter().filter(move |it| {
-        it.is_outrider() && Path::new(&it.source).canonicalize().is_ok_and(|it| it == device)
+    let mut all = mounts().ok()?.into_iter().filter(move |mount| {
+        mount.is_outrider()
+            && Path::new(&mount.source).canonicalize().is_ok_and(|source| source == device)
     });
     let status = move || {
         all.find_map(|mount| {

@@ -37,8 +37,12 @@ impl Served {
 
     /// Finds the current leader. `remedy` ends the message if no server is running.
     pub(crate) fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
-        let (reader, volume, name) = (&self.reader, &self.volume, self.reader.name());
-        let found = connection::leader(reader, volume).map_err(|it| Setback::Retry(it.what))?;
+        let reader = &self.reader;
+        let volume = &self.volume;
+        let name = reader.name();
+
+        let found =
+            connection::leader(reader, volume).map_err(|failure| Setback::Retry(failure.what))?;
         let leader = match found {
             Some(leader) => connection::verify_leader(reader, volume, &leader),
             None if unstopped(reader, volume).is_empty() => {

@@ -165,7 +165,8 @@ impl Freezer {
     /// signal ends the attempts.
     fn thaw(&mut self, token: u64, mut signals: Option<&mut Signals>) -> Result<Verdict, Failure> {
         let _waiting = Waiting::on("the leader to confirm the thaw");
-        let (retries, mut was_frozen) = (Retries::begin(&self.served.volume), false);
+        let retries = Retries::begin(&self.served.volume);
+        let mut was_frozen = false;
         let mut known = self.served.leader;
         loop {
             let why = match self.ask_thaw(known.take(), token, &mut was_frozen) {

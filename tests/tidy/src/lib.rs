@@ -437,7 +437,6 @@ impl File<'_> {
     }
 }
 
-/// The name of the crate in this folder, without `outrider-`.
 /// The name of the crate in a folder, without `outrider-`.
 fn crate_name(folder: &str) -> &str {
     match folder {

@@ -46,11 +46,13 @@ pub(crate) struct Fenced {
 
 impl Fenced {
     pub(crate) fn describe(&self) -> String {
-        let (ms, refused, skipped) =
-            (self.preempt_ms, self.refused.join(", "), self.skipped.join(", "));
-        let standby = match skipped.is_empty() {
-            true => String::new(),
-            false => format!("only the keys were checked on {skipped} (standby or unreadable); "),
+        let ms = self.preempt_ms;
+        let refused = self.refused.join(", ");
+        let skipped = self.skipped.join(", ");
+        let standby = if skipped.is_empty() {
+            String::new()
+        } else {
+            format!("only the keys were checked on {skipped} (standby or unreadable); ")
         };
         format!(
             "another host preempted this one in {ms} ms, and a write through {refused} was \
@@ -121,7 +123,9 @@ fn preempt_this_host(
     leader: &VerifiedLeader,
     host: &LinuxHost,
 ) -> Result<Duration, Failure> {
-    let (name, began) = (path.display(), BootClock.now());
+    let name = path.display();
+    let began = BootClock.now();
+
     let take =
         |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::TestPreempt).then_some(());
     let request = ClientRequest::TestPreempt(host.key());

@@ -112,13 +112,15 @@ pub(crate) fn scrub(
         }
         records
     };
-    let (from, mut recorded_at) = (request.from.or(position).unwrap_or(0), Instant::now());
+    let from = request.from.or(position).unwrap_or(0);
+    let mut recorded_at = Instant::now();
     // Without a record of its own, a daily timer would read all data every day.
     if !record(format!("{began_ms} {from}")) && request.skips(&name, || earlier_scrub_ms(device))? {
         return Ok((CLEAN, Value::Null));
     }
     let inodes = list(files, from).map_err(&failure)?;
-    let (mut pass, known) = (Pass::new(request.json), Digests::new());
+    let mut pass = Pass::new(request.json);
+    let known = Digests::new();
     let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
     let listed = bad_data.as_ref().map(|list| &list.entries);
     let work = |ino, found: &mut Found| {
