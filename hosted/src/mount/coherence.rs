@@ -490,6 +490,10 @@ impl Coherence {
         if tracked.turn.forbids_ttl() {
             outcome.ttl.attributes = Duration::ZERO;
         }
+        // The client knows only of its own waits, and not of those for a turn.
+        if tracked.turn.may_be_discarded() {
+            outcome.ttl.is_prompt = false;
+        }
 
         let mut actions = Vec::new();
         let mut caching = self.record_pages(kernel, policy, (id, tracked), outcome, &mut actions);

@@ -305,6 +305,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         | PaddedPageKept
         | PageReadEndsCall
         | RevokeOvertakesNewSize
+        | UncheckedSizeTrusted
+        | DiscardedReplyCounts
+        | CatchUpEndsDuringTurn
         | ReloadKeepsUncoveredPages
         | NotificationOvertakesShortRead
         | LateClearingNotAwaited => Hosted("broken_turns_are_caught"),

@@ -54,6 +54,12 @@ macro_rules! with_paged_read_mutants {
             /// Attributes that a revoke has overtaken are sent although the kernel lacks their
             /// size.
             LaggingSizeKept,
+            /// A reader of a file that has grown relies on the kernel taking its reply.
+            UncheckedSizeTrusted,
+            /// Attributes that the kernel has discarded count as its newest.
+            DiscardedReplyCounts,
+            /// A reader stops waiting for the kernel's size while that waits for other readers.
+            CatchUpEndsDuringTurn,
             /// A revoke makes the kernel discard the only attributes with the new size.
             RevokeOvertakesNewSize,
             /// A listing gives the kernel the new size of a paged file.

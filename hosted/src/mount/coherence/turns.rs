@@ -296,6 +296,7 @@ impl Turns {
         file.check(moment, turn, told).map_err(|obstacle| (told.ino, obstacle))?;
 
         let thread = turn.call.thread;
+        turn.may_be_discarded = file.may_discard(turn);
         let missed = file.admit(moment, turn, told);
         turn.forbids_ttl = file.is_restless();
         mutant!(RestlessFileKeepsTtl => turn.forbids_ttl = false);

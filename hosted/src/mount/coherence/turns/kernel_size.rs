@@ -35,6 +35,8 @@ struct Unapplied {
     has_evidence: bool,
     /// The kernel has taken or discarded these attributes, and can only clear a page for them.
     only_clears: bool,
+    /// The kernel may discard these attributes, so their thread's evidence does not show their size.
+    is_doubtful: bool,
 }
 
 impl Unapplied {
@@ -66,9 +68,13 @@ impl Unapplied {
 pub(super) struct KernelSize {
     /// `u64::MAX` if nothing is known.
     upper: u64,
+    /// A reader needs no check of the kernel's size up to this one.
+    checked: u64,
     /// The size in the newest attributes, and when a thread last applied those.
     newest: Option<u64>,
     newest_applied: Tick,
+    /// When a thread last applied them, and the kernel had no reason to discard them.
+    newest_taken: Tick,
     /// When that size was first sent.
     newest_told: Tick,
     /// When anything else last touched the kernel's attributes.
@@ -85,8 +91,10 @@ impl KernelSize {
         };
         KernelSize {
             upper,
+            checked: size.filter(|_| is_exact).unwrap_or(0),
             newest: size,
             newest_applied: Tick(0),
+            newest_taken: Tick(0),
             newest_told: Tick(0),
             touched: Tick(0),
             unapplied: Vec::new(),
@@ -106,6 +114,18 @@ impl KernelSize {
     /// Records that it cannot exceed this.
     pub(super) fn lower(&mut self, size: u64) {
         self.upper = self.upper.min(size);
+        self.checked = self.checked.min(size);
+    }
+
+    /// Whether the kernel was checked for this size, or for a larger one.
+    pub(super) fn is_checked(&self, size: u64) -> bool {
+        size <= self.checked
+    }
+
+    /// Records such a check. It does not count beyond the newest attributes, which may have lowered
+    /// the size meanwhile.
+    pub(super) fn note_checked(&mut self, size: u64) {
+        self.checked = size.min(self.newest.unwrap_or(0));
     }
 
     /// Whether a reply may yet raise it above this.
@@ -131,6 +151,14 @@ impl KernelSize {
             self.touched = self.touched.max(self.newest_applied);
         }
         self.upper = self.upper.max(size);
+        self.checked = self.checked.min(size);
+    }
+
+    /// Records that the kernel may discard the attributes in the reply to this request.
+    pub(super) fn doubt(&mut self, call: Call) {
+        for reply in self.unapplied.iter_mut().filter(|reply| reply.call == Some(call)) {
+            reply.is_doubtful = true;
+        }
     }
 
     /// Records the effect of a request, in place of an earlier one. An effect that `is_immediate`
@@ -158,6 +186,7 @@ impl KernelSize {
             deadline: None,
             has_evidence,
             only_clears: false,
+            is_doubtful: false,
         });
     }
 
@@ -173,6 +202,7 @@ impl KernelSize {
             deadline: Some(Deadline::new(at.now)),
             has_evidence: false,
             only_clears: false,
+            is_doubtful: false,
         });
     }
 
@@ -295,7 +325,12 @@ impl KernelSize {
             self.lower(reply.size);
         }
         match reply.effect {
-            Effect::Attributes if Some(reply.size) == self.newest => self.newest_applied = tick,
+            Effect::Attributes if Some(reply.size) == self.newest => {
+                self.newest_applied = tick;
+                if !reply.is_doubtful {
+                    self.newest_taken = tick;
+                }
+            }
             Effect::Refusal => {}
             _ => self.touched = tick,
         }
@@ -315,12 +350,12 @@ impl KernelSize {
         self.unapplied.iter().any(|reply| reply.defeats_lowering(end))
     }
 
-    /// Whether the newest size has been sent, but no thread is known to have applied it.
+    /// Whether the newest size has been sent, but the kernel is not known to have taken it.
     pub(super) fn awaits_newest(&self) -> bool {
         let has_newest = |reply: &Unapplied| {
             reply.effect == Effect::Attributes && Some(reply.size) == self.newest
         };
-        self.newest_applied < self.newest_told && self.unapplied.iter().any(has_newest)
+        self.newest_taken < self.newest_told && self.unapplied.iter().any(has_newest)
     }
 
     /// Whether a thread is blocked that may yet clear a page for a smaller size than this.

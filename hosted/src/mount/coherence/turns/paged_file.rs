@@ -10,6 +10,7 @@
 //! | lowers the size | the page that the kernel would clear is dropped |
 //! | has attributes | no earlier write can still raise the size beyond theirs |
 //! | announces a read | no local change of the size waits |
+//! | | the kernel has its size, if the file has grown |
 //! | has attributes that a revoke has overtaken | the kernel has their size |
 //! | is that of a write | no short read is lowering the size |
 //! | has a padded page within the kernel's size | that size is lowered |
@@ -41,8 +42,8 @@ pub(in crate::mount::coherence) enum Obstacle {
     Pages,
     /// Threads, which must give evidence or time out.
     Threads,
-    /// A revoke may have made the kernel discard the reply. Its thread would go on with an older
-    /// size, and a read would end early. So the kernel must get this size in another way first.
+    /// The kernel may discard the reply. Its thread would go on with an older size, and a read
+    /// would end early. So the kernel must get this size in another way first.
     Lag(u64),
 }
 
@@ -271,10 +272,38 @@ impl PagedFile {
             return Some(Obstacle::Threads);
         }
 
-        let is_overtaken = self.revokes > 0 || turn.call.arrived < self.revoked;
-        mutant!(LaggingSizeKept => let is_overtaken = false);
+        // The mount cannot see every reason for which the kernel discards attributes. So a reader
+        // relies on its reply only for a size that the kernel was checked for.
+        let is_unchecked = turn.announces_read && !self.size.is_checked(told.size);
+        mutant!(UncheckedSizeTrusted => let is_unchecked = false);
+        let needs_check = is_unchecked || self.is_overtaken(turn);
+        mutant!(LaggingSizeKept => let needs_check = false);
+
         let may_lag = self.is_restless && told.effect == Effect::Attributes && !turn.has_caught_up;
-        (is_overtaken && may_lag).then_some(Obstacle::Lag(told.size))
+        (needs_check && may_lag).then_some(Obstacle::Lag(told.size))
+    }
+
+    /// Whether a revoke may have invalidated the attributes since the kernel sent this request.
+    fn is_overtaken(&self, turn: &Turn) -> bool {
+        self.revokes > 0 || turn.call.arrived < self.revoked
+    }
+
+    /// Whether the kernel has a known reason to discard the attributes in this reply. It never
+    /// discards the reply to a change.
+    pub(super) fn may_discard(&self, turn: &Turn) -> bool {
+        mutant!(DiscardedReplyCounts => return false);
+        turn.kind == Kind::Attributes { is_change: false }
+            && (turn.waits_since.is_some() || self.is_overtaken(turn))
+    }
+
+    /// Whether a reader may hold a padded page that was dropped.
+    pub(super) fn is_padding_held(&self) -> bool {
+        self.readers.held_padding().is_some()
+    }
+
+    /// Records that the kernel has this size, or that the mount cannot find out.
+    pub(super) fn note_checked(&mut self, size: u64) {
+        self.size.note_checked(size);
     }
 
     /// Whether a page read is on its way to lower the kernel's size.
@@ -303,6 +332,9 @@ impl PagedFile {
         if self.is_restless || self.size.may_exceed(told.size) || !only_reads_attributes {
             self.size.add(at.tick, turn.call, (told.effect, told.size), false);
         }
+        if turn.may_be_discarded {
+            self.size.doubt(turn.call);
+        }
 
         if !self.is_restless && told.effect != Effect::Raise {
             self.readers.note_ttl();
@@ -312,8 +344,8 @@ impl PagedFile {
         }
 
         // The kernel never discards the reply to a change.
-        let may_be_discarded = turn.waits_since.is_some() && only_reads_attributes;
-        if !may_be_discarded {
+        let has_waited = turn.waits_since.is_some() && only_reads_attributes;
+        if !has_waited {
             self.access = told.access.or(self.access);
             return None;
         }

@@ -154,6 +154,7 @@ pub(in crate::mount::coherence) struct Turn {
     pub(super) cannot_ask: bool,
     /// The kernel has a size that was read after it arrived, if the mount could achieve that.
     pub(super) has_caught_up: bool,
+    pub(super) may_be_discarded: bool,
     pub(super) finds_restless_file: bool,
     pub(super) forbids_ttl: bool,
     pub(super) is_refused: bool,
@@ -174,6 +175,7 @@ impl Default for Turn {
             announces_read: false,
             cannot_ask: false,
             has_caught_up: false,
+            may_be_discarded: false,
             finds_restless_file: false,
             forbids_ttl: false,
             is_refused: false,
@@ -276,6 +278,11 @@ impl Turn {
 
     pub(in crate::mount::coherence) fn user(&self) -> u32 {
         self.call.user
+    }
+
+    /// Whether the kernel may discard its attributes, because it has waited or was overtaken.
+    pub(in crate::mount::coherence) fn may_be_discarded(&self) -> bool {
+        self.may_be_discarded
     }
 
     /// Whether it opens a file whose size has changed under paged descriptors.

@@ -38,6 +38,8 @@ struct Host {
     now: Cell<Instant>,
     completed_reads: Cell<u64>,
     cached_size: Cell<Option<u64>>,
+    /// How often the mount has made the kernel ask for attributes.
+    asked: Cell<u32>,
     requests: Cell<u64>,
     sleeper: Cell<Option<u32>>,
 }
@@ -73,7 +75,9 @@ impl Kernel for Host {
         self.cached_size.get()
     }
 
-    fn ask_for_attributes(&self, _: Ino) {}
+    fn ask_for_attributes(&self, _: Ino) {
+        self.asked.set(self.asked.get() + 1);
+    }
 
     fn writes_back_copies(&self) -> bool {
         false
@@ -115,8 +119,8 @@ impl Host {
     /// A host that has read a resting file of 100 bytes through a paged descriptor.
     fn new() -> Host {
         let coherence = Coherence::new(PageSize::new(4096));
-        let (now, completed_reads, cached_size, requests, sleeper) = Default::default();
-        let host = Host { coherence, now, completed_reads, cached_size, requests, sleeper };
+        let (now, completed_reads, cached_size, asked, requests, sleeper) = Default::default();
+        let host = Host { coherence, now, completed_reads, cached_size, asked, requests, sleeper };
         host.open().unwrap();
         host.call(READER, PAGE_READ, Details::default(), &[Reply::Count(100)]).unwrap();
         host
@@ -337,6 +341,53 @@ fn revoke_awaits_the_thread_that_has_the_new_size() -> bool {
     !is_brief(host.revoke())
 }
 
+fn discarded_reply_does_not_end_the_wait_for_the_new_size() -> bool {
+    let host = Host::new();
+    host.append(100);
+    let (getattr, new_size) = (|| Op::Getattr { ino: FILE }, attr(120, 0o644));
+
+    let (id, tracked, _) = host.begin(READER, getattr(), Details::default());
+    host.call(OTHER_READER, PAGE_READ, Details::default(), &[Reply::Count(110)]).unwrap();
+    host.revoke();
+    host.end(id, tracked, &[Ok(new_size)]).unwrap();
+
+    // This request shows that the thread has run, but only this reply gives the kernel the size.
+    host.call(READER, getattr(), Details::default(), &[new_size]).unwrap();
+    host.call(OTHER_READER, PAGE_READ, Details::default(), &[Reply::Count(120)]).unwrap();
+    !is_brief(host.revoke())
+}
+
+fn reader_awaits_the_kernels_size_once() -> bool {
+    let host = Host::new();
+    host.append(100);
+    host.cached_size.set(Some(110));
+    host.read(READER, 110);
+
+    // The file has grown on another host, and nothing has overtaken the reader's request.
+    host.completed_reads.set(1);
+    host.revoke();
+    host.read(READER, 120);
+    let has_asked = host.asked.take() > 0;
+
+    host.cached_size.set(Some(120));
+    host.read(READER, 120);
+    host.cached_size.set(Some(0));
+    host.read(READER, 120);
+    assert_eq!(host.asked.get(), 0, "a size is checked only until the kernel has it");
+    has_asked
+}
+
+fn wait_for_the_kernels_size_outlasts_that_for_other_readers() -> bool {
+    let host = Host::new();
+    host.append(100);
+    host.cached_size.set(Some(100));
+    host.read(READER, 110);
+
+    // That reader may hold the dropped page, so no larger size could reach the kernel at first.
+    host.revoke();
+    host.read(OTHER_READER, 110) > REPLY_DELAY_MAX * 3 / 2
+}
+
 fn reload_passes_on_no_uncovered_pages() -> bool {
     let host = Host::new();
     let release = Op::Release { ino: FILE, handle: PAGED };
@@ -359,6 +410,9 @@ fn turns_keep_their_bounds() {
     assert!(allocation_drops_the_padded_page_and_awaits_its_readers());
     assert!(append_awaits_a_reader_that_sleeps_for_another_page());
     assert!(revoke_awaits_the_thread_that_has_the_new_size());
+    assert!(discarded_reply_does_not_end_the_wait_for_the_new_size());
+    assert!(reader_awaits_the_kernels_size_once());
+    assert!(wait_for_the_kernels_size_outlasts_that_for_other_readers());
     assert!(reload_passes_on_no_uncovered_pages());
     assert!(smaller_size_awaits_the_writer());
     assert!(short_page_awaits_the_writer());
@@ -384,7 +438,10 @@ fn change_does_not_wait_after_the_last_close() {
 fn broken_turns_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
 
-    let checks: [(Mutant, fn() -> bool); 13] = [
+    let checks: [(Mutant, fn() -> bool); 16] = [
+        (Mutant::CatchUpEndsDuringTurn, wait_for_the_kernels_size_outlasts_that_for_other_readers),
+        (Mutant::DiscardedReplyCounts, discarded_reply_does_not_end_the_wait_for_the_new_size),
+        (Mutant::UncheckedSizeTrusted, reader_awaits_the_kernels_size_once),
         (Mutant::PaddedPageKept, allocation_drops_the_padded_page_and_awaits_its_readers),
         (Mutant::PageReadEndsCall, append_awaits_a_reader_that_sleeps_for_another_page),
         (Mutant::RevokeOvertakesNewSize, revoke_awaits_the_thread_that_has_the_new_size),

@@ -161,7 +161,7 @@ impl Turns {
     }
 
     /// Makes the kernel ask for a file's attributes until it has this size or a newer one, for a
-    /// limited time.
+    /// limited time. The time in which those attributes wait for their turn does not count.
     pub(in crate::mount::coherence) async fn catch_up(
         &self,
         kernel: &impl Kernel,
@@ -172,13 +172,27 @@ impl Turns {
         turn.has_caught_up = true;
         let newest = || self.with_file(kernel, ino, |file| file.newest_size()).flatten();
         let before = newest();
-        let deadline = kernel.now().plus(REPLY_DELAY_MAX);
+        let mut deadline = kernel.now().plus(REPLY_DELAY_MAX);
         let mut ask_at = Instant(0);
         let mut pause = POLL_MIN;
 
-        while let Some(cached) = kernel.cached_size(ino).await {
+        loop {
+            // A mount that cannot see the kernel's size need not try again for this one.
+            let cached = kernel.cached_size(ino).await.unwrap_or(size);
+            if cached >= size {
+                self.with_file(kernel, ino, |file| file.note_checked(cached));
+                return;
+            }
+
+            // The attributes that are asked for wait for these readers, as all larger sizes do.
+            let is_held_up = self.with_file(kernel, ino, |file| file.is_padding_held());
+            mutant!(CatchUpEndsDuringTurn => let is_held_up = None);
+            if is_held_up == Some(true) {
+                deadline = kernel.now().plus(REPLY_DELAY_MAX);
+            }
+
             let is_truncated = newest() != before && newest() == Some(cached);
-            if cached >= size || is_truncated || deadline <= kernel.now() {
+            if is_truncated || deadline <= kernel.now() {
                 return;
             }
 
