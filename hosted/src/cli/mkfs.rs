@@ -31,9 +31,9 @@ use uuid::Uuid;
 /// device with unreadable blocks does not count as empty, and needs -f twice unless its volume is
 /// found.
 ///
-/// A new volume has the features 0.2,redundancy,checksums. Add -O quotas for quotas, -O clones for
-/// clones of files, -O snapshots for those and snapshots, and -O wire-encryption to refuse
-/// unencrypted connections.
+/// A new volume has the default features, which include redundant metadata and checksums of file
+/// data. Add -O quotas for quotas, -O clones for clones of files, -O snapshots for those and
+/// snapshots, and -O wire-encryption to refuse unencrypted connections.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Overwrite existing data on the device. Given twice, also overwrite a volume whose server is

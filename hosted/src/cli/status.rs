@@ -62,9 +62,9 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
 /// quorum block is corrupt.
 ///
-/// The command ends within seconds even if the leader or a mount hangs. A standby's version is
-/// unknown to it, and version 0.1 does not report its features; outrider --version shows both on
-/// that host.
+/// The command ends within seconds even if the leader or a mount hangs. A standby does not
+/// publish its version, and version 0.1 does not report its features; outrider --version shows both
+/// on that host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.

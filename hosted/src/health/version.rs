@@ -40,15 +40,19 @@ impl Version {
         }
     }
 
-    /// The VERSION and FEATURES cells of a table row. `all` stands for those of this program.
+    /// The VERSION and FEATURES cells of a table row.
     pub(crate) fn cells(self) -> [String; 2] {
         let features = match self {
-            Version::Reported(Program { incompat: INCOMPAT_KNOWN, .. }) => Some("all".to_owned()),
-            Version::Reported(program) => Some(features::summary(program.incompat)),
+            Version::Reported(program) => Some(supported(program.incompat)),
             Version::Unreported | Version::Unknown => None,
         };
         [self.number(), features].map(|cell| cell.unwrap_or_else(|| "unknown".to_owned()))
     }
+}
+
+/// The features that a node supports, for a table. `all` stands for those of this program.
+pub(crate) fn supported(incompat: u64) -> String {
+    if incompat == INCOMPAT_KNOWN { "all".to_owned() } else { features::summary(incompat) }
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use outrider_core::format::features::{
     FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CLONES, INCOMPAT_DECLARATIONS,
-    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
+    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS,
+    INCOMPAT_SNAPSHOTS,
 };
 
 /// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
@@ -35,6 +36,20 @@ pub(crate) fn summary(incompat: u64) -> String {
         false => ("0.1", incompat),
     };
     [vec![set.to_owned()], names(rest)].concat().join(",")
+}
+
+/// A volume's features for an operator: as additions to those of a new volume, if it has those.
+pub(crate) fn describe(incompat: u64) -> String {
+    if incompat & INCOMPAT_DEFAULT != INCOMPAT_DEFAULT {
+        return format!("features {}", summary(incompat));
+    }
+
+    let added = names(incompat & !INCOMPAT_DEFAULT);
+    if added.is_empty() {
+        "with the default features".to_owned()
+    } else {
+        format!("with the default features and {}", added.join(", "))
+    }
 }
 
 /// Parses the name of a feature, or of a set. Its `bit` includes the features that it needs.
@@ -83,7 +98,7 @@ impl Choice {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, names, parse, summary};
+    use super::{Choice, INCOMPAT_DEFAULT, describe, names, parse, summary};
     use outrider_core::format::super_block::INCOMPAT_KNOWN;
 
     #[test]
@@ -99,6 +114,17 @@ mod tests {
         let both = apply(0, "snapshots");
         assert_eq!(names(both), ["clones", "snapshots"]);
         assert_eq!([apply(both, "^snapshots"), apply(both, "^clones")], [apply(0, "clones"), 0]);
+    }
+
+    #[test]
+    fn features_are_described_against_those_of_a_new_volume() {
+        let snapshots = parse("snapshots").unwrap().bit;
+        assert_eq!(describe(INCOMPAT_DEFAULT), "with the default features");
+        assert_eq!(
+            describe(INCOMPAT_DEFAULT | snapshots),
+            "with the default features and clones, snapshots"
+        );
+        assert_eq!(describe(parse("0.2").unwrap().bit), "features 0.2");
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub(crate) struct ServerSlot {
     /// Its listening address.
     pub(crate) at: Endpoint,
     pub(crate) state: SlotState,
+    /// The volume features that its last server has published as supported.
+    pub(crate) features_known: Option<u64>,
 }
 
 /// A server's state, according to its quorum block.
@@ -82,7 +84,11 @@ pub(crate) fn watch_for(
     let mut voters = Vec::new();
     for (slot, block) in first.iter().filter(|(slot, _)| slots.contains(*slot)) {
         let at = first.address(volume, slot).map_or(UNKNOWN, |address| address.endpoint);
-        let state = match parse(block, &volume.volume(), QUORUM_BLKNO, slot) {
+        let record = parse(block, &volume.volume(), QUORUM_BLKNO, slot);
+        let published = record.ok().flatten().and_then(|record| record.published);
+        let features_known = published.map(|published| published.features_known);
+
+        let state = match record {
             _ if runs == Some(slot) => SlotState::Running,
             Ok(None) => SlotState::New,
             Ok(Some(record)) if record.incarnation == Incarnation::default() => SlotState::New,
@@ -91,7 +97,7 @@ pub(crate) fn watch_for(
             // A running server may still rewrite it.
             Err(_) => SlotState::Corrupt,
         };
-        voters.push(ServerSlot { slot, at, state });
+        voters.push(ServerSlot { slot, at, state, features_known });
     }
     let is_awaited =
         |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);

@@ -7,14 +7,14 @@ use crate::health::names::{Names, duration, plain};
 use crate::health::observations::Observations;
 use crate::health::retained::Retained;
 use crate::health::verdict::{State, Verdict};
-use crate::health::version::Version;
-use crate::health::{bad_blocks, replicas, silence};
+use crate::health::{bad_blocks, replicas, silence, version};
 use crate::output::{heading, table};
 use crate::size;
 use crate::volume::features;
 use crate::volume::journals::Journal;
 use crate::volume::servers::SlotState;
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, LockWaitRecord};
 use outrider_core::quorum::Leader;
@@ -57,9 +57,15 @@ pub(super) fn page(
         label => format!(", LABEL={label}"),
     };
     let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
-    let features = features::summary(volume.settings().features);
-    let title = format!("{}{label}{mounted}, features {features}", observations.device);
-    let _ = writeln!(text, "\n{}\n", plain(title.as_bytes()));
+    let features = volume.settings().features;
+    let title =
+        format!("{}{label}{mounted}, {}", observations.device, features::describe(features));
+    let _ = writeln!(text, "\n{}", plain(title.as_bytes()));
+    let lacking = features::names(INCOMPAT_DEFAULT & !features);
+    if !lacking.is_empty() {
+        let _ = writeln!(text, "A new volume would also have: {}", lacking.join(", "));
+    }
+    text.push('\n');
 
     let answer = observations.leader.ok();
     let mut rows =
@@ -80,10 +86,13 @@ pub(super) fn page(
             (.., SlotState::Down) => "down".to_owned(),
             (.., SlotState::Corrupt) => "corrupt quorum block".to_owned(),
         };
-        // Only the leader reports its version: a quorum block has no field for it.
+        // Only the leader reports its version. A quorum block has a field only for the features.
         let [version, features] = match answer.and(leads) {
             Some(_) => observations.names.leader_version().cells(),
-            None => Version::Unknown.cells(),
+            None => {
+                let known = voter.features_known.filter(|_| voter.state == SlotState::Running);
+                ["-".to_owned(), known.map_or("-".to_owned(), version::supported)]
+            }
         };
         let (slot, at) = (voter.slot.number().to_string(), voter.at.to_string());
         let encrypted = yes_or_no(leads.and(answer).map(|answer| answer.is_encrypted));

@@ -89,7 +89,7 @@ fn answer() -> LeaderStatus {
 
 fn voter(slot: u8, state: SlotState) -> ServerSlot {
     let at = Endpoint { addr: [0; 16].into(), port: 7000 + u16::from(slot) };
-    ServerSlot { slot: Slot::new(slot).unwrap(), at, state }
+    ServerSlot { slot: Slot::new(slot).unwrap(), at, state, features_known: None }
 }
 
 fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {

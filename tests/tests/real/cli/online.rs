@@ -237,6 +237,8 @@ fn whole_set_of_features_is_enabled_by_its_name() {
     mount.stop();
     server.stop();
     outrider(&device, &["tune", "-O", "0.2", "PATH"], 0);
-    assert!(outrider(&device, &["status", "PATH"], 3).contains(", features 0.2\n"));
+    let status = outrider(&device, &["status", "PATH"], 3);
+    let features = ", features 0.2\nA new volume would also have: redundancy, checksums\n";
+    assert!(status.contains(features), "{status}");
     volume.check();
 }
