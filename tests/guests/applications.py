@@ -1,4 +1,4 @@
-"""Services on top of a volume, as docs/file-servers.md configures them, while their host fails.
+"""The services of docs/services/file-servers.md on top of a volume, while their host fails.
 
 Each incident cuts the power of the service's host, confirms that fence as a cluster manager would,
 and continues on the other host. All that the service has synced must be there.
@@ -15,7 +15,7 @@ from hosts import MOUNT, Cluster, Result, Stopwatch, each
 from image import INSIDE
 from incidents import BUILD, POSTGRES, Incident, Workload, report, require
 
-MANUAL = Path(__file__).parents[2] / "docs/file-servers.md"
+MANUAL = Path(__file__).parents[2] / "docs/services/file-servers.md"
 # The address that moves with a file server.
 FLOATING = "10.77.0.100"
 SERVE_NFS = f"systemctl start nfs-server; ip address add {FLOATING}/24 dev eth0"

@@ -1,4 +1,4 @@
-"""Upgrades by the Debian package, as docs/upgrade.md describes them, while the volume is in use."""
+"""Upgrades of a volume in use by the Debian package, as docs/operate/upgrade.md describes them."""
 
 import json
 from pathlib import Path

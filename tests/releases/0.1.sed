@@ -1,4 +1,4 @@
-# upgrade.md: Messages and the text of `status` are reworded
+# manual: Messages and the text of `status` are reworded
 # A refusal still needs its exit code and its one line.
 s/said\.contains(\(says\|part\))/{ let _ = \1; !said.is_empty() }/
 s/no server listens; start one: on the host with/no server is running; on the host with address/
@@ -28,29 +28,29 @@ s/"as a snapshot"/"is a snapshot mount"/
 s/a snapshot is only read/snapshot conflicts with rw/
 s/"unmount it"/"unmount the file system"/
 
-# upgrade.md: a mount whose process is killed [starts again]
+# manual: a mount whose process is killed [starts again]
 /fn kill(&mut self)/a Command::new("pkill").args(["-P", &self.child.id().to_string()]).status().unwrap();
 
-# upgrade.md: start the servers with `--courtesy-ms 0`
+# manual: start the servers with `--courtesy-ms 0`
 s/"--slot", "0"\(\], more\|\]).arg(self.device\)/"--courtesy-ms", "0", &/
 
-# upgrade.md: A new volume has all features except `quotas`, `metadata-quotas`, `clones`, `snapshots` and
+# manual: A new volume has all features except `quotas`, `metadata-quotas`, `clones`, `snapshots` and
 s/"mkfs", \("-s", size, "-L"\|"-s", "64M", "-L", "archive"\|"-s", "64M", "-Q", zero\)/"mkfs", "--compat=0.1", \1/
 
-# upgrade.md: growth and other changes in use
+# manual: growth and other changes in use
 /unrecognized subcommand 'resize'/s/resize/nonsense/g
 
-# upgrade.md: `fsck -y` [repairs]
+# manual: `fsck -y` [repairs]
 s/\(&\["-y", "v"\]).0\), 16/\1, 0/
 
-# upgrade.md: `print`, `probe`, `check` and snapshot mounts read the spare
+# manual: `print`, `probe`, `check` and snapshot mounts read the spare
 /write_all_at(&\[9\], 0x10040)/{p; s/0x10040/(64 << 20) - 4096 + 0x40/}
 s/8, "holds no Outrider");/4, "");/
 s/refused(dir, &\["print", "v"\], 1, says);/if check == 8 { & } else { assert!(outrider(dir, \&["print", "v"]).status.success()) }/
 s/damaged("super", 0..64)/damaged("super", 0..16384)/
 
-# upgrade.md: `-Q` takes a host name
+# manual: `-Q` takes a host name
 s/"0,host,5"/"0,a b,5"/
 
-# upgrade.md: `mkfs` writes a marker
+# manual: `mkfs` writes a marker
 s/for (blkno, block) in blocks {/& if blkno == 0 { continue; }/

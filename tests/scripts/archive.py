@@ -1,6 +1,6 @@
 """The archiver on real mounts. Needs root; all traffic stays on 127.0.0.1.
 
-tutorial            runs the commands of docs/archive.md
+tutorial            runs the commands of docs/archive/README.md
 kills SECONDS       writes and reads while agents, mounts, servers and the S3 server are killed
 resume [MIB MS]     measures what is sent for one file, with an outage every MS and one restart
 rates [MIB FILES]   measures the first byte of an offline file, and copying against cp -a
@@ -187,7 +187,7 @@ def is_offline(path):
 
 
 def tutorial():
-    page = (Path(__file__).resolve().parents[2] / "docs/archive.md").read_text()
+    page = (Path(__file__).resolve().parents[2] / "docs/archive/README.md").read_text()
     commands = "".join(re.findall(r"^```sh\n(.*?)^```", page, re.M | re.S))
     with tempfile.TemporaryDirectory(prefix="outrider-") as home:
         # The namespaces make its ports free, and end whatever it leaves behind.

@@ -1,6 +1,7 @@
 """The manual's backup and recovery of a volume with an archiver. The setup is that of archive.py.
 
-pages   runs the commands of docs/backup.md, docs/recovery.md and docs/restore.md; needs rsync
+pages   runs the commands of docs/protect/backup.md, docs/recover/repair.md and
+        docs/archive/restore.md; needs rsync
 """
 
 import json
@@ -116,9 +117,9 @@ def back_up_and_change(operator):
         fill(data / name, 1)
     site.sync(mount)
     site.archive("release", data / "offline")
-    operator.follow("backup.md", "With an archiver", 0, 0, 23, 0)
+    operator.follow("protect/backup.md", "With an archiver", 0, 0, 23, 0)
     assert not any((site.dir / "backup/offline").iterdir())
-    operator.follow("backup.md", "With an archiver", 0, block=1)
+    operator.follow("protect/backup.md", "With an archiver", 0, block=1)
     operator.type("tar -C /data -df /srv/backup.tar")
 
     for name in ("stale", "online"):
@@ -143,23 +144,23 @@ def corrupt_and_repair(operator):
         os.setxattr(path, "user.note", os.getxattr(path, "user.note"))
     victims = [(data / name / f"file {n}").stat().st_ino for name in FOLDERS for n in (3, 7)]
     spared = [path.stat().st_ino for path in (data, *data.iterdir())]
-    operator.follow("recovery.md", "Stop the volume", 0, 0)
+    operator.follow("recover/repair.md", "Stop the volume", 0, 0)
     destroy_inodes(operator.device, victims, spared)
     operator.type("outrider repair -n --json /dev/sdb > report", 4)
-    operator.follow("recovery.md", "Repair", 4, 1, 0)
+    operator.follow("recover/repair.md", "Repair", 4, 1, 0)
     return json.loads((operator.site.dir / "report").read_text())["files"]
 
 
 def restore(operator, files, wanted):
     site, data = operator.site, operator.mount.at
-    operator.follow("restore.md", "1. Adopt the archive", 0, 0, 0, 0, (0, 1), 0, (0, 3))
+    operator.follow("archive/restore.md", "1. Adopt the archive", 0, 0, 0, 0, (0, 1), 0, (0, 3))
 
     def missing():
         return [data / name for name in wanted if not (data / name).exists()]
 
     assert {path.parent.name for path in missing()} == set(FOLDERS), missing()
-    operator.follow("restore.md", "2. Move files into place", 0)
-    operator.follow("restore.md", "3. Restore the other listed paths", 0)
+    operator.follow("archive/restore.md", "2. Move files into place", 0)
+    operator.follow("archive/restore.md", "3. Restore the other listed paths", 0)
     changed = [it["paths"][0][1:] for it in files if it["outcome"] == "changed"]
     # Which files a lost block only changes depends on the commits, so one is changed here.
     os.chown(data / "online/file 0", 0, 0)
@@ -169,16 +170,16 @@ def restore(operator, files, wanted):
             (data / name).unlink()
         elif (data / name).is_file() and name != ".outrider-archive":
             operator.names["FILE"] = name
-            operator.follow("restore.md", "3. Restore the other listed paths", 0, block=1)
+            operator.follow("archive/restore.md", "3. Restore the other listed paths", 0, block=1)
 
     uncopied = missing()
     assert {path.parent.name for path in uncopied} == {"uncopied"}, uncopied
-    operator.follow("restore.md", "4. Add what only the backup has", 0)
+    operator.follow("archive/restore.md", "4. Add what only the backup has", 0)
     run("diff", "-r", data / "uncopied", site.dir / "backup/uncopied")
     # That leaves some files from tar, and the others to rsync.
     for path in uncopied[::2]:
         path.unlink()
-    operator.follow("restore.md", "4. Add what only the backup has", 23, block=1)
+    operator.follow("archive/restore.md", "4. Add what only the backup has", 23, block=1)
 
     for bad in site.archive("verify", "--json", data, site.target, codes=(0, 3))["bad"]:
         if not bad["path"].startswith("lost+found/"):
@@ -187,7 +188,7 @@ def restore(operator, files, wanted):
         older.unlink()
     for name in ("lost", "lost+found"):
         shutil.rmtree(data / name)
-    operator.follow("restore.md", "5. Clean up", 0, 0)
+    operator.follow("archive/restore.md", "5. Clean up", 0, 0)
 
 
 def pages():
@@ -202,7 +203,7 @@ def pages():
         assert_same(state(mount.at), wanted)
         assert quotas(mount) == limits, (quotas(mount), limits)
         operator.agent.end(signal.SIGTERM)
-        operator.follow("recovery.md", "Stop the volume", 0, 0)
+        operator.follow("recover/repair.md", "Stop the volume", 0, 0)
         site.check("sdb", [])
 
 

@@ -1,7 +1,7 @@
 """Replicas between two hosts, through ssh. Needs root, and the program in $OUTRIDER.
 
-page           runs the commands of docs/replicas.md and docs/replica-history.md as typed, with
-               PostgreSQL on the volume
+page           runs the commands of docs/protect/replicas.md and docs/protect/replica-history.md
+               as typed, with PostgreSQL on the volume
 numbers [DIR]  measures traffic, time and memory. DIR keeps the volumes with many files, and
                rsync's copy, for the next run. $SHRINK divides the counts
 """
@@ -92,7 +92,7 @@ def digest(host: Site) -> str:
 
 
 def begin(one: Site) -> None:
-    """Makes the volume as docs/start.md does, with a database under load and a large file."""
+    """Makes the volume as the manual does, with a database under load and a large file."""
     one.sh(f"""outrider mkfs -L data -Q 0,10.0.0.1,7000 /dev/sdb
         echo VOLUME=LABEL=data > /etc/default/outrider
         systemctl enable --now outrider-server@0
@@ -156,7 +156,7 @@ def follow_page(srv: Path) -> None:
             host.attach(disk, srv / disk, DISK_MIB)
         one.boot()
         two.boot()
-        page = Page("replicas.md", one, two)
+        page = Page("protect/replicas.md", one, two)
         begin(one)
         page.run("Set it up", 3)
         two.sh("ssh data-source touch /root/escaped || true")
@@ -201,13 +201,13 @@ def follow_history(srv: Path) -> None:
         two.boot()
         two.sh("mkfs.xfs -q /dev/sdc; mkdir /replicas; mount /dev/sdc /replicas")
         begin(one)
-        Page("replicas.md", one, two).run("Set it up", 2)
+        Page("protect/replicas.md", one, two).run("Set it up", 2)
         one.sh("""mkdir /data/projects; cp -a /etc/default /opt /data/projects
             outrider snapshot create /data monday""")
         contents = "cd /data/projects; find . -type f -exec cksum {} + | sort"
         wanted, least = one.sh(contents), commits(one)
 
-        page = Page("replica-history.md", one, two)
+        page = Page("protect/replica-history.md", one, two)
         page.run("Set it up")
         one.sh("rm -r /data/projects; outrider snapshot delete --wait /data monday")
         for _ in range(2):

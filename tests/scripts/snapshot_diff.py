@@ -19,7 +19,7 @@ from statistics import median
 from hosts import OUTRIDER, Cluster, run
 from snapshots import MKFS, SHRINK, create, populate
 
-PAGE = Path(__file__).parents[2] / "docs/snapshot-diff.md"
+PAGE = Path(__file__).parents[2] / "docs/protect/snapshots.md"
 NAMES = ("a", "b", "c", "#d", "e\n f", "\udcff")
 
 
@@ -67,7 +67,8 @@ def change(top: Path, rng: random.Random) -> None:
 
 def model(mount: Path, copy: Path, rng: random.Random, rounds: int) -> None:
     """After each round the copy must equal the mount."""
-    recipe = PAGE.read_text().split("```")[-2].replace("outrider", '"$0"')
+    section = PAGE.read_text().split("# Update a copy")[1]
+    recipe = section.split("```")[1].replace("outrider", '"$0"')
     for word, value in ("/data", "$1"), ("/copy", "$2"), ("monday", "$3"), ("tuesday", "$4"):
         recipe = recipe.replace(word, value)
     run(OUTRIDER, "snapshot", "create", mount, 0)

@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn reference_lists_all_tasks_and_cluster_options() {
-        let page = include_str!("../../docs/reference/development.md");
+        let page = include_str!("../../docs/internals/development.md");
         let program = Arguments::command();
         let rows =
             |name: &str| page.lines().any(|line| line.starts_with('|') && line.contains(name));

@@ -1,8 +1,8 @@
 //! `outrider clone`: a copy of a file at one instant, which shares its blocks.
 //!
 //! The source may be in use, and one call for a large file would make its users wait. So a *pass*
-//! clones it in steps, and is repeated if the source has changed. See `docs/clones.md`, and
-//! `docs/restore.md` for clones that replace their target.
+//! clones it in steps, and is repeated if the source has changed. See `docs/protect/clones.md`, and
+//! `docs/reference/clones.md` for clones that replace their target.
 //!
 //! # Invariants
 //!

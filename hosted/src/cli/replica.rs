@@ -1,7 +1,7 @@
 //! `outrider replica`: the commands for passive copies of a volume.
 //!
 //! These modules have the options, the locks and the reports. `outrider_repair::replica` does the
-//! work on the device. `docs/replicas.md` is the guide.
+//! work on the device. `docs/protect/replicas.md` is the guide.
 
 mod command;
 mod demote;

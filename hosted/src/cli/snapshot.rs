@@ -1,6 +1,7 @@
 //! `outrider snapshot`: the commands for the snapshots of a volume.
 //!
-//! `delete` and `prune` are here, and each other command has a module. See `docs/snapshots.md`.
+//! `delete` and `prune` are here, and each other command has a module. See
+//! `docs/protect/snapshots.md`.
 //!
 //! # Invariants
 //!

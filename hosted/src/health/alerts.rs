@@ -43,10 +43,10 @@ fn annotations(alert: &str) -> String {
 
 /// The manual's basic rules, and one for each other condition.
 fn rules() -> String {
-    let page = read("docs/operating.md");
+    let page = read("docs/operate/monitoring.md");
     let block = page.split("```").find_map(|block| block.strip_prefix("yaml\ngroups:")).unwrap();
     let mut basic = block.split(RULE);
-    let mut text = format!("# Generated from docs/operating.md and {SOURCE}.\ngroups:");
+    let mut text = format!("# Generated from docs/operate/monitoring.md and {SOURCE}.\ngroups:");
     text += basic.next().unwrap();
     for rule in basic {
         text += &format!("{RULE}{rule}{}", annotations(rule.lines().next().unwrap()));
@@ -66,8 +66,8 @@ fn rules() -> String {
 fn page() -> String {
     let mut text = format!(
         "# Conditions\n\n<!-- Generated from {SOURCE}. -->\n\nThese conditions decide \
-         [a volume's health](../operating.md#health). [alerts.yaml](alerts.yaml) has their \
-         alerts.\n\n| condition | severity | meaning | remedy | alert |\n|---|---|---|---|---|\n"
+         [a volume's health](../operate/monitoring.md#health). [alerts.yaml](alerts.yaml) has \
+         their alerts.\n\n| condition | severity | meaning | remedy | alert |\n|---|---|---|---|---|\n"
     );
     for condition @ Condition { name, severity, summary, remedy, .. } in CONDITIONS {
         let (severity, alert) = (severity.name(), alert_name(condition));

@@ -2,7 +2,7 @@
 //!
 //! A *bad block* is a block of metadata that is corrupt or unreadable. It is *healing* if its
 //! contents were recovered and the leader is rewriting them, and otherwise *lost*. File data is in
-//! [`bad_data`](super::bad_data). See `docs/recovery.md`.
+//! [`bad_data`](super::bad_data). See `docs/recover/repair.md`.
 
 use super::names::duration;
 use super::observations::Observations;

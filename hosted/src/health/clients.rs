@@ -1,7 +1,8 @@
 //! The problems of clients, as the leader sees them.
 //!
 //! A client that is slow, silent or evicted keeps locks and space that others need. Those others
-//! only notice a wait, so each text names the client that causes it. See `docs/failures.md`.
+//! only notice a wait, so each text names the client that causes it. See
+//! `docs/recover/failures.md`.
 
 use super::names::duration;
 use super::observations::Observations;

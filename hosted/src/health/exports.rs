@@ -2,7 +2,7 @@
 //!
 //! A guest sees a failing export only as a disk that hangs or returns errors. The mount knows the
 //! reason, and gives it with the list of its exports. A user without access to that list learns
-//! only that the mount has a failing export. See `docs/virtual-machines.md`.
+//! only that the mount has a failing export. See `docs/services/virtual-machines.md`.
 
 use super::names::{duration, plain};
 use super::observations::Observations;

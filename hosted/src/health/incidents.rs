@@ -2,7 +2,7 @@
 //!
 //! Some faults, such as a lost write, cannot be observed later, so a node reports each as an
 //! *incident*. This module decides which of them still degrade the volume, and describes them. See
-//! `docs/incidents.md`.
+//! `docs/recover/incidents.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The problems of this host's mounts.
 //!
 //! A mount that is dead, hung or absent cannot tell the leader, so these are found only on its own
-//! host. See `docs/failures.md`.
+//! host. See `docs/recover/failures.md`.
 
 use super::observations::Observations;
 use crate::admin::local_mounts::{LocalMount, MountHealth};

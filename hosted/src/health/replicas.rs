@@ -1,7 +1,8 @@
 //! The problems of a volume's replicas, as the source sees them.
 //!
 //! The volume remembers each replica and its last update. A replica that only a program of version
-//! 0.5 has served is known by its snapshots, and is as old as the oldest. See `docs/replicas.md`.
+//! 0.5 has served is known by its snapshots, and is as old as the oldest. See
+//! `docs/protect/replicas.md`.
 
 use super::names::duration;
 use super::observations::Observations;

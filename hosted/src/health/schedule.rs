@@ -2,7 +2,7 @@
 //!
 //! A timer on some host runs the schedule, and its output goes unread. So each run stores its
 //! outcome on the volume. A timer that has stopped stores nothing, and shows only in the age of the
-//! newest snapshot. See `docs/snapshot-schedule.md`.
+//! newest snapshot. See `docs/protect/schedule.md`.
 
 use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;

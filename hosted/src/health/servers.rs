@@ -1,7 +1,7 @@
 //! The problems of servers and of the device.
 //!
 //! They can be the reason why no leader answers. So they are found from the quorum blocks, and from
-//! the time that this host's reads take. See `docs/failures.md`.
+//! the time that this host's reads take. See `docs/recover/failures.md`.
 
 use super::names::duration;
 use super::observations::Observations;

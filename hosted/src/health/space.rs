@@ -2,7 +2,7 @@
 //!
 //! Deleting files is the usual remedy for a lack of space, but it frees nothing that a snapshot
 //! holds. So each such text ends with [`held`], which says what else to delete. See
-//! `docs/failures.md`.
+//! `docs/recover/failures.md`.
 
 use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;

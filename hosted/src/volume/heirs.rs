@@ -6,7 +6,7 @@
 //! items, and then the differences between the snapshots.
 //!
 //! An address alone proves nothing, because the blocks may have been freed and used again. So the
-//! search also reads them. `docs/bad-data.md` has the user's view.
+//! search also reads them. `docs/protect/checksums.md` has the user's view.
 //!
 //! # Invariants
 //!

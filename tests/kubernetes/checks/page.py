@@ -12,7 +12,7 @@ from release import Release
 
 def read_blocks() -> dict[str, list[str]]:
     """The blocks below each heading."""
-    sections = (ROOT / "docs/kubernetes.md").read_text().split("\n## ")
+    sections = (ROOT / "docs/kubernetes/README.md").read_text().split("\n## ")
     return {it.split("\n")[0]: re.findall(r"```sh\n(.*?)```", it, re.DOTALL) for it in sections}
 
 

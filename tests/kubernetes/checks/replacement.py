@@ -1,6 +1,6 @@
 """Each way in which Kubernetes replaces a server's pod, with one server and with three.
 
-The functions in `WAYS` are the rows of the table in docs/kubernetes-servers.md. Each hits the
+The functions in `WAYS` are the rows of the table in docs/kubernetes/servers.md. Each hits the
 leader, and mounts on the other nodes need a server throughout.
 """
 
@@ -151,7 +151,7 @@ def wait_recovered(release: Release, servers: int) -> None:
 
 
 def check(release: Release) -> None:
-    rows = re.findall(r"^\| ", (ROOT / "docs/kubernetes-servers.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| ", (ROOT / "docs/kubernetes/servers.md").read_text(), re.MULTILINE)
     expect_equal("the rows of the page's table", len(rows) - 1, len(WAYS))
     release.discard()
     cluster, log, written = release.cluster, f"{pods.MOUNT}/log", []

@@ -148,7 +148,7 @@ fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
 #[test]
 fn backup_of_the_manual_reports_failures_and_deletes_only_its_own_snapshot() {
     let Some(site) = site() else { return };
-    let script = include_str!("../../../docs/backup.md").split("```").nth(1).unwrap();
+    let script = include_str!("../../../docs/protect/backup.md").split("```").nth(1).unwrap();
     let script =
         script.split_once('\n').unwrap().1.replace("/data", "one").replace("/snap", "snap");
     std::fs::write(site.path("script"), script.replace("outrider", "$O")).unwrap();

@@ -4,7 +4,7 @@
 //! * Both run under `tests/releases/confined.sh`, so they change nothing on this machine.
 //! * `tests/releases/example.sh` has the setting and the check of each example.
 //! * `tests/releases/VERSION.sed` adapts the tests of that and earlier versions to the intended
-//!   differences. Each of its paragraphs quotes the words of `docs/upgrade.md` that announce one.
+//!   differences. Each of its paragraphs quotes the words of the manual that announce one.
 //! * `tests/releases/races.sed` narrows races in old tests, which still expect the same results.
 
 use crate::stress::upgrade::RELEASES;
@@ -88,7 +88,9 @@ pub(crate) struct Options {
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     let is_known = |start: &&String| RELEASES.iter().any(|commit| commit.starts_with(*start));
     if let Some(unknown) = options.commits.iter().find(|start| !is_known(start)) {
-        return Err(Failure(format!("{unknown} is not a release; docs/upgrade.md lists them")));
+        return Err(Failure(format!(
+            "{unknown} is not a release; docs/releases/README.md lists them"
+        )));
     }
     tools.need_mounts()?;
     tools.need_all(&[IP, PYTHON, RSYNC, GETFATTR])?;
@@ -291,13 +293,18 @@ mod tests {
     }
 
     #[test]
-    fn each_edit_of_an_old_test_quotes_the_upgrade_page() {
-        let page: Vec<&str> = include_str!("../../../docs/upgrade.md").split_whitespace().collect();
+    fn each_edit_of_an_old_test_quotes_the_manual() {
+        let docs = crate::tools::root().join("docs");
+        let releases = std::fs::read_dir(docs.join("releases")).unwrap();
+        let others = ["operate/upgrade.md", "reference/features.md"].map(|page| docs.join(page));
+        let pages = releases.map(|entry| entry.unwrap().path()).chain(others);
+        let text: String = pages.map(|page| std::fs::read_to_string(page).unwrap()).collect();
+        let page: Vec<&str> = text.split_whitespace().collect();
+
         for file in SUITES[0].edits.split(' ') {
             let path = crate::tools::root().join("tests/releases").join(file);
             for paragraph in std::fs::read_to_string(path).unwrap().split("\n\n") {
-                let quote =
-                    paragraph.lines().next().and_then(|it| it.strip_prefix("# upgrade.md: "));
+                let quote = paragraph.lines().next().and_then(|it| it.strip_prefix("# manual: "));
                 assert!(quote.is_some_and(|quote| page.join(" ").contains(quote)), "{paragraph}");
             }
         }

@@ -3,7 +3,7 @@
 //! An update reads only what has changed, so it does not notice an old block that has gone bad on
 //! either side. A *pass* compares all file data. It proceeds in *rounds*: each collects differing
 //! blocks, finds their files, and has the checksums tell which side is right. See
-//! `docs/replicas.md`.
+//! `docs/protect/replicas.md`.
 //!
 //! Metadata has its own checksums, so the source is asked only for the blocks that fail them.
 //!

@@ -2,7 +2,7 @@
 //!
 //! An exchange by rename needs a second copy of everything, and loses what refers to the target's
 //! inode, such as a project or a `.snapshots`. So this module plans the differences, clones them
-//! into a staging directory, and then moves each to its name. See `docs/restore.md`.
+//! into a staging directory, and then moves each to its name. See `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The quotas of a clone: whether its result fits, and the projects that its snapshot had.
 //!
 //! A replacement in place must not stop halfway at a quota, so its growth is checked first. And a
-//! deleted project should get its limits back with its files. See `docs/restore.md`.
+//! deleted project should get its limits back with its files. See `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

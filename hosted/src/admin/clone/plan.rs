@@ -2,7 +2,7 @@
 //!
 //! A restore should touch only what has changed. So both trees are walked together, and each inode
 //! of the target either *stays* for one of the source, or is deleted. A source's *twin* is the live
-//! inode that it shows in its snapshot. See `docs/restore.md`.
+//! inode that it shows in its snapshot. See `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

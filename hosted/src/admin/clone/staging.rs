@@ -1,7 +1,7 @@
 //! The *staging directory*, in which clones are built. Only the caller can enter it.
 //!
 //! An unfinished clone lacks its owner and its permissions, so other users must not reach it. See
-//! `docs/restore.md`.
+//! `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

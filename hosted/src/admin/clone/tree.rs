@@ -1,7 +1,7 @@
 //! Clones of trees, and clones that replace their target.
 //!
 //! A tree takes many calls to clone, and any of them can fail. So it is built in a staging
-//! directory beside the target. See `docs/clones.md` and `docs/restore.md`.
+//! directory beside the target. See `docs/protect/clones.md` and `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

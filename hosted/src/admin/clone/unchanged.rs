@@ -1,7 +1,7 @@
 //! The test of whether a file of the target has the data of its source.
 //!
 //! A restore in place keeps such a file, so a wrong match would leave the wrong data. See
-//! `docs/restore.md`.
+//! `docs/reference/clones.md`.
 //!
 //! # Invariants
 //!

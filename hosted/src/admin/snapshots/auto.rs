@@ -2,7 +2,7 @@
 //!
 //! The timers of several hosts run `auto`, so that snapshots go on when one host fails. They share
 //! one *schedule*, which the leader stores. `plan` decides what to create and delete, and `run`
-//! carries that out. See `docs/snapshot-schedule.md`.
+//! carries that out. See `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! Snapshots differ in items, but a user asks for paths. `changes` groups the differing items by
 //! inode, `paths` finds the path of a name, and this module makes the report from both. See
-//! `docs/snapshot-diff.md`.
+//! `docs/protect/snapshots.md`.
 
 pub(crate) mod changes;
 pub(crate) mod paths;

@@ -1,7 +1,7 @@
 //! Which automatic snapshots are kept, and which clones in the history of a replica.
 //!
 //! The hours in their names come in the order of their creation. Each is a reading of some host's
-//! clock, which may have been wrong. See `docs/snapshot-schedule.md`.
+//! clock, which may have been wrong. See `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The schedule of the automatic snapshots that a volume stores, and the results of its runs.
 //!
 //! All hosts must keep the same snapshots, so the rules are in the volume's admin block. See
-//! `docs/snapshot-schedule.md`.
+//! `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

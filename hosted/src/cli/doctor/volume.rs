@@ -278,7 +278,8 @@ fn versions(status: &Status) -> Remark {
         nodes.into_iter().map(show).collect::<Vec<_>>().join(". ")
     );
     let remedy = "Install one version everywhere, restart each server, and reload each mount. \
-             A mount with an embedded server must be unmounted instead; see upgrade.md.";
+             A mount with an embedded server must be unmounted instead; see \
+             operate/upgrade.md in the manual.";
     Level::Warning.remark("versions", &finding, remedy)
 }
 

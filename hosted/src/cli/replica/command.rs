@@ -2,7 +2,7 @@
 //!
 //! The operator supplies the transport as a command, such as ssh. The replica sends many requests
 //! before it reads an answer, so a blocking write could wait for a source that itself waits until
-//! its answers are read. See `docs/replicas.md`.
+//! its answers are read. See `docs/protect/replicas.md`.
 //!
 //! # Invariants
 //!

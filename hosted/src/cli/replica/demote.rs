@@ -1,7 +1,7 @@
 //! `outrider replica demote`.
 //!
 //! A volume that becomes a replica keeps only its snapshots. So the command compares the live files
-//! with the newest snapshot, and needs `-f` if any have changed. See `docs/replicas.md`.
+//! with the newest snapshot, and needs `-f` if any have changed. See `docs/protect/replicas.md`.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! The file system that holds the image makes the clones, so they are no part of the format. Each
 //! is a whole replica, which can be mounted during updates, or cloned again and promoted. See
-//! `docs/replica-history.md`.
+//! `docs/protect/replica-history.md`.
 //!
 //! # Invariants
 //!

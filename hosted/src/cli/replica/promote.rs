@@ -1,7 +1,8 @@
 //! `outrider replica promote`.
 //!
 //! After the loss of the source, a replica must become a volume. The command plans that, shows what
-//! would be lost, and writes the plan only if the options accept that. See `docs/replicas.md`.
+//! would be lost, and writes the plan only if the options accept that. See
+//! `docs/protect/replicas.md`.
 
 use super::{Owned, files};
 use crate::admin::age::Age;

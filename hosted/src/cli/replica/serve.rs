@@ -1,7 +1,7 @@
 //! `outrider replica serve`.
 //!
 //! This is the far end of the pipe of `sync` and `verify`. It gives the protocol's [`Server`] the
-//! device of a volume that may be in use, and its snapshots. See `docs/replicas.md`.
+//! device of a volume that may be in use, and its snapshots. See `docs/protect/replicas.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! `outrider replica status`.
 //!
 //! The command reads only the replica, so it also works after the source is lost. Its table is made
-//! from the fields of the JSON report. See `docs/replicas.md`.
+//! from the fields of the JSON report. See `docs/protect/replicas.md`.
 
 use super::files::Report;
 use crate::admin::age::Age;

@@ -2,7 +2,7 @@
 //!
 //! The command starts the way to the source, opens or creates the replica, and updates it. It often
 //! runs from a timer, where a failure is easily missed. So it opens the replica even if the source
-//! does not answer, to record that. See `docs/replicas.md`.
+//! does not answer, to record that. See `docs/protect/replicas.md`.
 //!
 //! # Invariants
 //!

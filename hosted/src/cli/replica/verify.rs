@@ -1,5 +1,5 @@
 //! `outrider replica verify`: the options, the report and the exit code of a comparison with the
-//! source. See `docs/replicas.md`.
+//! source. See `docs/protect/replicas.md`.
 
 use super::Owned;
 use super::command::{self, Connection};

@@ -1,7 +1,7 @@
 //! `outrider snapshot auto`: its options, and what they do to the stored schedule.
 //!
 //! The same command sets the schedule and runs it, so a timer or a mistyped option could shorten
-//! the history. A *view* is a directory that shows the snapshots. See `docs/snapshot-schedule.md`.
+//! the history. A *view* is a directory that shows the snapshots. See `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! `outrider snapshot diff`.
 //!
 //! The command reads both snapshots from the device, and nothing keeps them from being deleted
-//! meanwhile. Their blocks may then have other contents. See `docs/snapshot-diff.md`.
+//! meanwhile. Their blocks may then have other contents. See `docs/protect/snapshots.md`.
 //!
 //! # Invariants
 //!

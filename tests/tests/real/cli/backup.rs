@@ -1,4 +1,4 @@
-//! The incremental backup of `docs/backup.md`, and the paths that it is given.
+//! The incremental backup of `docs/reference/change-index.md`, and the paths that it is given.
 //!
 //! Needs root and /dev/fuse, and for the backup rsync.
 
@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
-const PAGE: &str = include_str!("../../../../docs/backup.md");
+const PAGE: &str = include_str!("../../../../docs/reference/change-index.md");
 
 #[test]
 fn ino_path_gives_scripts_the_exact_bytes() {

@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-const PAGE: &str = include_str!("../../../../docs/recovery.md");
+const PAGE: &str = include_str!("../../../../docs/recover/repair.md");
 const BLOCK: usize = 4096;
 const FILES: usize = 120;
 

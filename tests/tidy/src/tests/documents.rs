@@ -297,9 +297,14 @@ fn no_link_is_dead_and_no_file_is_missing() {
 #[test]
 fn dead_links_are_reported() {
     let files = files();
-    let from = "docs/operating.md";
-    for link in ["start.md", "../README.md", "reference/", "#times", "reference/check.md#findings"]
-    {
+    let from = "docs/start.md";
+    for link in [
+        "start.md",
+        "../README.md",
+        "reference/",
+        "#try-it-on-one-machine",
+        "reference/check.md#findings",
+    ] {
         assert!(link_resolves(from, link, &files), "{link}");
     }
     for link in ["Cargo.toml", "../../x", "/etc", "#nowhere", "start.md#nowhere", "reference#times"]

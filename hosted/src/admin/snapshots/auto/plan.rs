@@ -4,7 +4,7 @@
 //! A snapshot *expires* when the rules no longer keep it. A deletion before that, for lack of
 //! space, is *early*, and its *goal* is the number of blocks that it must free. The *fallback* is
 //! the snapshot from before any accident that may still be unnoticed. See
-//! `docs/snapshot-schedule.md`.
+//! `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! One run of `auto`: it measures the volume, and takes the steps of its [`Plan`].
 //!
 //! Writers and the runs of other hosts change the volume meanwhile. So a run measures again after
-//! each step, while a dry run only assumes the step's effect. See `docs/snapshot-schedule.md`.
+//! each step, while a dry run only assumes the step's effect. See `docs/protect/schedule.md`.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! An item can differ although its file has not changed for a user, as when an extent was split.
 //! So the items of each inode are collected, and compared as a whole. A *side* is 0 for the old
-//! snapshot, and 1 for the new one. See `docs/snapshot-diff.md`.
+//! snapshot, and 1 for the new one. See `docs/protect/snapshots.md`.
 //!
 //! # Invariants
 //!

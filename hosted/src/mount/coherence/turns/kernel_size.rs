@@ -35,7 +35,7 @@ struct Unapplied {
     has_evidence: bool,
     /// The kernel has taken or discarded these attributes, and can only clear a page for them.
     only_clears: bool,
-    /// The kernel may discard these attributes, so their thread's evidence does not show their size.
+    /// The kernel may discard these attributes, so it need not have their size after the evidence.
     is_doubtful: bool,
 }
 

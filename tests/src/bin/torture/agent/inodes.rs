@@ -122,7 +122,7 @@ fn find(name: &str) -> io::Result<PathBuf> {
 }
 
 /// Lets Linux move its entry of a directory that another host has moved. It cannot do that during a
-/// rename between directories, and then reports ESTALE: see `docs/limitations.md`.
+/// rename between directories, and then reports ESTALE: see `docs/concepts/limitations.md`.
 fn look_up_moved(path: PathBuf) -> PathBuf {
     while fs::metadata(&path).is_err_and(|it| it.kind() == ErrorKind::StaleNetworkFileHandle) {
         thread::sleep(Duration::from_millis(20));
