@@ -117,6 +117,9 @@ pub trait Kernel {
     /// would send each page by itself.
     async fn write_back(&self, ino: Ino);
 
+    /// Whether the mount has the privileges to reach its own files.
+    fn may_stat_own_files(&self) -> bool;
+
     /// The size that the kernel has cached for a file, if the mount can reach its own files.
     async fn cached_size(&self, ino: Ino) -> Option<u64>;
 

@@ -95,6 +95,10 @@ impl Kernel for Linux {
         self.replies.write_back(ino);
     }
 
+    fn may_stat_own_files(&self) -> bool {
+        Replies::may_stat_own_files()
+    }
+
     async fn cached_size(&self, ino: Ino) -> Option<u64> {
         self.replies.cached_size(ino)
     }

@@ -67,6 +67,10 @@ impl coherence::Kernel for Kernel {
     /// As for a mount that cannot reach its own files.
     async fn write_back(&self, _: Ino) {}
 
+    fn may_stat_own_files(&self) -> bool {
+        self.0.borrow().behaviour.reaches_own_files
+    }
+
     async fn cached_size(&self, ino: Ino) -> Option<u64> {
         let reaches_own_files = self.0.borrow().behaviour.reaches_own_files;
         let size = reaches_own_files.then(|| Kernel::cached_size(self, ino));

@@ -49,6 +49,10 @@ impl Kernel for Host {
 
     async fn write_back(&self, _: Ino) {}
 
+    fn may_stat_own_files(&self) -> bool {
+        false
+    }
+
     async fn cached_size(&self, _: Ino) -> Option<u64> {
         None
     }

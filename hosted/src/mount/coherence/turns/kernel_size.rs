@@ -122,10 +122,9 @@ impl KernelSize {
         size <= self.checked
     }
 
-    /// Records such a check. It does not count beyond the newest attributes, which may have lowered
-    /// the size meanwhile.
+    /// Records such a check. Attributes or a short reply may have lowered the size meanwhile.
     pub(super) fn note_checked(&mut self, size: u64) {
-        self.checked = size.min(self.newest.unwrap_or(0));
+        self.checked = size.min(self.newest.unwrap_or(0)).min(self.upper);
     }
 
     /// Whether a reply may yet raise it above this.

@@ -71,6 +71,10 @@ impl Kernel for Host {
 
     async fn write_back(&self, _: Ino) {}
 
+    fn may_stat_own_files(&self) -> bool {
+        self.cached_size.get().is_some()
+    }
+
     async fn cached_size(&self, _: Ino) -> Option<u64> {
         self.cached_size.get()
     }

@@ -26,6 +26,9 @@ use std::time::Duration;
 
 /// The kernel can discard the attributes that it was made to ask for, so that is repeated.
 const ASK_INTERVAL: Duration = Duration::from_millis(20);
+/// Other readers of a changing file can hold one dropped page after another. A wait for the
+/// kernel's size ends after this time in spite of them.
+const CATCH_UP_MAX: Duration = REPLY_DELAY_MAX.saturating_mul(4);
 
 impl Turns {
     /// Waits until the read that a held GETATTR announces may begin. Returns that request, unless
@@ -170,15 +173,20 @@ impl Turns {
         size: u64,
     ) {
         turn.has_caught_up = true;
+        if !kernel.may_stat_own_files() {
+            // Later readers need not come here for this size.
+            self.with_file(kernel, ino, |file| file.note_checked(size));
+            return;
+        }
+
         let newest = || self.with_file(kernel, ino, |file| file.newest_size()).flatten();
         let before = newest();
+        let limit = kernel.now().plus(CATCH_UP_MAX);
         let mut deadline = kernel.now().plus(REPLY_DELAY_MAX);
         let mut ask_at = Instant(0);
         let mut pause = POLL_MIN;
 
-        loop {
-            // A mount that cannot see the kernel's size need not try again for this one.
-            let cached = kernel.cached_size(ino).await.unwrap_or(size);
+        while let Some(cached) = kernel.cached_size(ino).await {
             if cached >= size {
                 self.with_file(kernel, ino, |file| file.note_checked(cached));
                 return;
@@ -188,7 +196,7 @@ impl Turns {
             let is_held_up = self.with_file(kernel, ino, |file| file.is_padding_held());
             mutant!(CatchUpEndsDuringTurn => let is_held_up = None);
             if is_held_up == Some(true) {
-                deadline = kernel.now().plus(REPLY_DELAY_MAX);
+                deadline = limit.min(kernel.now().plus(REPLY_DELAY_MAX));
             }
 
             let is_truncated = newest() != before && newest() == Some(cached);
