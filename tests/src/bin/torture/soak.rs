@@ -158,6 +158,8 @@ struct Soak<'a> {
     is_calm: bool,
     /// Whether an event since the last acceptance may have caused an incident.
     expects_incidents: bool,
+    /// A fault has happened since the server image last led, so it may have an error to report.
+    image_may_report: bool,
     replica: replica::Replica,
     mib: u64,
     counts: &'a mut BTreeMap<String, u64>,
@@ -232,6 +234,7 @@ impl<'a> Soak<'a> {
             meanwhile: None,
             is_calm: true,
             expects_incidents: false,
+            image_may_report: false,
             replica: replica::Replica::New,
             clients,
             mib: VOLUME_MIB,

@@ -152,7 +152,7 @@ impl Soak<'_> {
         self.clients.len() + usize::from(self.options.has_image())
     }
 
-    fn leader(&self) -> Result<usize, Failure> {
+    pub(super) fn leader(&self) -> Result<usize, Failure> {
         self.wait("a server leads", "status $DEVICE", |status| {
             let leader = Some(&status["leader"]).filter(|it| it["answers"] == true)?;
             leader["term"].as_str()?.split_once('.')?.1.parse().ok()

@@ -4,7 +4,8 @@
 //!
 //! * Incidents are accepted only after the [oracle](super::health) has seen all that it waits for.
 //! * No incident outlasts its event, so none can explain a later fault.
-//! * An event that harms no node, and does not fill the volume, leaves no incident.
+//! * An event that harms no node, and does not fill the volume, leaves no incident. But the server
+//!   image reports its errors only when it next leads, which can be in such an event.
 
 use super::hosts::{Outage, Writes};
 use super::workload::Workload;
@@ -78,12 +79,36 @@ impl Soak<'_> {
             self.wait_for_reports()?;
             self.wait_until_shown()?;
             self.accept_incidents()?;
+            self.image_may_report = self.options.has_image() && !self.image_leads()?;
         } else {
+            self.accept_late_error_of_image()?;
             self.require_no_incident()?;
             self.wait_until_shown()?;
         }
         self.work.note_acceptance();
         Ok(())
+    }
+
+    fn image_leads(&self) -> Result<bool, Failure> {
+        Ok(self.leader()? == self.clients.len())
+    }
+
+    /// Accepts the image's error from an earlier event, if that is the only incident.
+    fn accept_late_error_of_image(&mut self) -> Result<(), Failure> {
+        if !self.image_may_report {
+            return Ok(());
+        }
+        if self.image_leads()? {
+            self.wait_for_reports()?;
+            self.image_may_report = false;
+        }
+
+        // Of all nodes, only the image has no host name.
+        let list = self.hosts.ask(0, LIST)?;
+        match array(&list["incidents"]) {
+            [only] if only["kind"] == "error" && only["host"].is_null() => self.accept_incidents(),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if an incident is listed.
