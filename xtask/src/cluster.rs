@@ -316,12 +316,13 @@ impl Run<'_> {
     fn guide(&self) -> String {
         let others =
             self.cluster.servers.len() > 1 || self.options.voting > 0 || self.options.restart;
+        let leader = self.cluster.leader().map(|index| &self.cluster.servers[index]);
         Guide {
             dirs: self.cluster.mounts.iter().map(|mount| mount.at.as_path()).collect(),
             outrider: &self.outrider,
             volume: &self.cluster.volume.device(),
             stays: self.options.volume.is_some(),
-            expendable: self.cluster.servers.first().filter(|_| others).and_then(Node::pid),
+            expendable: leader.filter(|_| others).and_then(Node::pid),
         }
         .text()
     }

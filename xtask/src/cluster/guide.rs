@@ -13,7 +13,7 @@ pub(crate) struct Guide<'a> {
     pub(crate) volume: &'a Path,
     /// The volume is kept afterwards.
     pub(crate) stays: bool,
-    /// The process id of a server, if another server can take over from it.
+    /// The process id of the leader, if another server can take over from it.
     pub(crate) expendable: Option<u32>,
 }
 
@@ -44,12 +44,15 @@ impl Guide<'_> {
         let Some(first) = self.dirs.first() else {
             return vec![format!("{outrider} status {}", quoted(self.volume))];
         };
+        let file = quoted(&first.join("a"));
         let other = quoted(&self.dirs.last().unwrap_or(first).join("a"));
         let mut commands = vec![
-            format!("echo hello > {}; cat {other}", quoted(&first.join("a"))),
+            format!("echo hello > {file}; cat {other}"),
             format!("{outrider} status {}", quoted(first)),
         ];
-        commands.extend(self.expendable.map(|server| format!("kill -9 {server}; cat {other}")));
+        if let Some(leader) = self.expendable {
+            commands.push(format!("kill -9 {leader}; echo again >> {file}; cat {other}"));
+        }
         commands
     }
 }
