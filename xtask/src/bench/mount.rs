@@ -311,7 +311,8 @@ impl Run<'_> {
                     if error.kind() == ErrorKind::StaleNetworkFileHandle
                         && system.may_lack_operations() =>
                 {
-                    eprintln!("xtask: no figure for {} on {}: {error}", phase.name, system.name);
+                    let name = if phase.name.is_empty() { self.group.name } else { phase.name };
+                    eprintln!("xtask: no figure for {name} on {}: {error}", system.name);
                 }
                 Err(error) => {
                     return Err(Failure(format!("{} on {}: {error}", phase.name, system.name)));
