@@ -18,7 +18,7 @@ RELEASE = "bookworm"
 PACKAGES = """systemd-sysv udev kmod iproute2 procps fuse3 busybox-static python3 open-iscsi
     sg3-utils nvme-cli multipath-tools postgresql gcc libc6-dev make rsync fio sqlite3
     ocfs2-tools gfs2-utils corosync dlm-controld cryptsetup lvm2 mdadm
-    nfs-kernel-server samba samba-vfs-modules ctdb cifs-utils dovecot-core""".split()
+    nfs-kernel-server samba samba-vfs-modules ctdb cifs-utils dovecot-core openssh-server""".split()
 # The suite of each kernel. NVMe targets have reservations from Linux 6.13 on.
 KERNELS = {"stable": RELEASE, "trixie": "trixie", "backports": "trixie-backports"}
 # Programs of arm64 are slow here, so that image has only what its incidents need.
@@ -31,7 +31,7 @@ MASKED = """apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub
     e2scrub_reap.service fstrim.timer getty.target postgresql.service
     nvmf-autoconnect.service open-iscsi.service systemd-udev-settle.service""".split()
 DISABLED = """multipathd iscsid corosync dlm o2cb ocfs2 fio rsync nfs-server nfs-client.target
-    nfs-blkmap rpcbind rpcbind.socket smbd nmbd samba-ad-dc ctdb dovecot""".split()
+    nfs-blkmap rpcbind rpcbind.socket smbd nmbd samba-ad-dc ctdb dovecot ssh""".split()
 # initdb takes many minutes in an emulated guest, so the image has an empty database.
 DATABASE = "/var/lib/postgresql/empty"
 AGENT_UNIT = """[Unit]
