@@ -1,4 +1,4 @@
-# Generated from docs/operate/monitoring.md and hosted/src/health/conditions.rs.
+# Generated from hosted/src/health/alerts/basic.yaml and hosted/src/health/conditions.rs.
 groups:
   - name: outrider
     rules:

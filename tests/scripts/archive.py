@@ -21,7 +21,6 @@ import hashlib
 import json
 import os
 import random
-import re
 import select
 import shutil
 import signal
@@ -38,8 +37,9 @@ import time
 from pathlib import Path
 
 import hosts
+import sessions
 from faulty_s3 import FaultyS3
-from hosts import OUTRIDER, family, run, send
+from hosts import OUTRIDER, run
 
 RCLONE = os.environ.get("RCLONE", "rclone")
 MINIO = os.environ.get("MINIO")
@@ -187,22 +187,18 @@ def is_offline(path):
 
 
 def tutorial():
-    page = (Path(__file__).resolve().parents[2] / "docs/archive/README.md").read_text()
-    commands = "".join(re.findall(r"^```sh\n(.*?)^```", page, re.M | re.S))
+    page = "archive/README.md"
     with tempfile.TemporaryDirectory(prefix="outrider-") as home:
         # The namespaces make its ports free, and end whatever it leaves behind.
-        words = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec",
-                 f"ip link set lo up\ntrap '[ $? = 0 ] || tail *.log' EXIT\n{commands}"]
-        start, lines = time.monotonic(), []
-        with subprocess.Popen(["timeout", "900", *words], env=environment(home), text=True,
-                              stdout=subprocess.PIPE) as shell:
-            try:
-                for line in shell.stdout:
-                    print(f"{time.monotonic() - start:4.0f} s  {line}", end="", flush=True)
-                    lines.append(line)
-                assert shell.wait() == 0 and "all files are intact\n" in lines
-            finally:
-                send(family(shell.pid) if shell.poll() is None else [], signal.SIGKILL)
+        words = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+        with sessions.Shell(words, environment(home)) as shell:
+            assert shell.run("ip link set lo up") == (0, [])
+            for _, language, block in sessions.blocks(page):
+                if language == "console":
+                    sessions.run_session(page, block, lambda _: shell)
+                elif language == "sh":
+                    status, lines = shell.run(f"set -e\n{block}set +e")
+                    assert status == 0, lines
 
 
 def make_odd_tree(root, outside):

@@ -13,15 +13,14 @@ import struct
 import subprocess
 import sys
 import time
-from pathlib import Path
 from types import SimpleNamespace
 
 import hosts
+import sessions
 from archive import FAST, Site, assert_same, describe
 from archive_recovery import quotas
 from hosts import OUTRIDER, run
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK, FILES, KEY = 4096, 10, struct.Struct(">BQBQQB")
 # The files in "stale" are rewritten after the backup, and then released. Those in "online" are
 # only rewritten. The archive lacks those in "uncopied".
@@ -64,8 +63,12 @@ class Operator:
 
     def follow(self, page, heading, *codes, block=0):
         """Types a code block of a section."""
-        section = (DOCS / page).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
-        lines = section.split("```\n")[1 + 2 * block].replace("\\\n", "").splitlines()
+        found = [each[1:] for each in sessions.blocks(page) if each[0] == heading]
+        language, text = found[block]
+        if language == "console":
+            # `manual.py` compares the output, on a volume without an archiver.
+            text = "\n".join(step.command for step in sessions.parse(text))
+        lines = text.replace("\\\n", "").splitlines()
         assert len(lines) == len(codes), lines
         for line, code in zip(lines, codes):
             self.type(line, code)

@@ -18,13 +18,13 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Callable, Iterator, NamedTuple
 
+import sessions
 from databases import BIN
 from hosts import until
 from sites import Site, sites
 from snapshot_diff import overwrite
 from snapshots import BALANCES, SHRINK, populate
 
-DOCS = Path(__file__).parents[2] / "docs"
 KIB, MIB = 1 << 10, 1 << 20
 DISK_MIB, BALLAST_MIB, UPDATES = 2048, 512, 4
 ROUNDS = 5
@@ -41,17 +41,22 @@ class Page:
     """The page's blocks of commands, which must be run in their order."""
 
     def __init__(self, name: str, *hosts: Site) -> None:
-        self.hosts = {host.name: host for host in hosts}
-        self.blocks = [(section.split("\n")[0], block)
-                       for section in (DOCS / name).read_text().split("\n## ")
-                       for block in section.split("```")[1::2]]
+        self.name, self.hosts = name, {host.name: host for host in hosts}
+        self.blocks = [block for block in sessions.blocks(name) if block[1] != "text"]
 
     def run(self, heading: str, blocks: int = 1) -> None:
-        """Runs the next blocks, which have this heading. A comment names each command's host."""
+        """Runs the next blocks, which have this heading. A comment or a prompt names the hosts."""
         for _ in range(blocks):
-            found, block = self.blocks.pop(0)
-            language, *parts = re.split(r"^# on (\w+)\n", block, flags=re.MULTILINE)
-            assert (found, language) == (heading, "sh\n"), (found, block)
+            found, language, block = self.blocks.pop(0)
+            assert found == heading, (found, block)
+            if language == "console":
+                with contextlib.ExitStack() as stack:
+                    sessions.run_session(self.name, block,
+                                         lambda name: stack.enter_context(self.hosts[name].shell()))
+                continue
+
+            before, *parts = re.split(r"^# on (\w+)\n", block, flags=re.MULTILINE)
+            assert (language, before) == ("sh", ""), block
             for name, script in zip(parts[::2], parts[1::2]):
                 self.hosts[name].sh(script)
         print(f"ran: {heading}", flush=True)
@@ -124,7 +129,7 @@ def fail_over(page: Page, one: Site, two: Site) -> None:
     two.sh(f"({UPDATE}) &")
     until("the update is in progress", lambda: two.traffic() > sent + 2 * MIB)
     one.lose_power()
-    page.run("Fail over")
+    page.run("Fail over", 3)
     two.sh("sed -i /^OPTIONS/d /etc/outrider-replica/data.conf; test ! -e /data/late")
     found = recovered(two)
     assert least <= found <= most, (least, found, most)
@@ -146,7 +151,7 @@ def come_back(page: Page, one: Site, two: Site) -> None:
           f"{(used['bytes'] - used['bytes_free']) / MIB:.0f} MiB in use")
     # Only the database has changed.
     assert sent < int(two.sh("du -sb /data/db").split()[0]) < BALLAST_MIB * MIB / 2
-    one.sh("outrider replica verify /dev/sdb -- ssh host2 outrider replica serve /data")
+    one.sh("outrider replica verify /dev/sdb -- ssh host3 outrider replica serve /data")
 
 
 def follow_page(srv: Path) -> None:
@@ -158,7 +163,7 @@ def follow_page(srv: Path) -> None:
         two.boot()
         page = Page("protect/replicas.md", one, two)
         begin(one)
-        page.run("Set it up", 3)
+        page.run("Set it up", 4)
         two.sh("ssh data-source touch /root/escaped || true")
         one.sh("test ! -e /root/escaped")
         least = updated(one, two)

@@ -1,4 +1,4 @@
-"""Two hosts that share only a network link, and reach each other with ssh. Needs root.
+"""Two hosts that share a network link, and can reach each other with ssh. Needs root.
 
 Each has its own namespaces, an overlay of the root file system in memory, and a /dev with only its
 own disks. So commands of the manual run there as typed, and change nothing on this machine. `/srv`
@@ -6,7 +6,10 @@ is a real directory, and `/opt` has these scripts. All processes end with the sc
 """
 
 import contextlib
+import errno
+import fcntl
 import os
+import re
 import shutil
 import signal
 import stat
@@ -17,13 +20,15 @@ import uuid
 from pathlib import Path
 from typing import Iterator
 
-from hosts import OUTRIDER, family, run
+from hosts import OUTRIDER, family, run, until
+from sessions import Shell
 
 SCRIPTS = Path(__file__).resolve().parent
-ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.1.1"}
+ADDRESSES = {"host1": "10.0.0.1", "host3": "10.0.1.1"}
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C"}
 # The loop devices from which a mount takes its device number.
 LOOP_MAJOR, MOUNT_LOOPS = 7, range(4096, 16384)
+LOOP_CTL_REMOVE = 0x4C81
 SSHD_CONFIG = """HostKey /etc/ssh/key
 PermitRootLogin prohibit-password
 PasswordAuthentication no
@@ -42,24 +47,36 @@ cp -a /dev/{null,zero,random,urandom,fuse,loop-control,fd,stdin,stdout,stderr} r
 mkdir -m 1777 root/dev/shm; mkdir root/run/sshd
 mount --bind "$3" root/srv; mount --bind -o ro "$4" root/opt
 cd root; pivot_root . mnt; umount -l /mnt
-/usr/sbin/sshd -E /var/log/sshd.log
+[ ! -e /etc/ssh/key ] || /usr/sbin/sshd -E /var/log/sshd.log
 echo booted; read -r || true"""
+
+
+def remove_loop_device(number: int) -> bool:
+    """Whether it is gone. It stays busy for a moment after its mount has ended."""
+    with open("/dev/loop-control", "rb") as control:
+        try:
+            fcntl.ioctl(control, LOOP_CTL_REMOVE, number)
+        except OSError as error:
+            if error.errno not in (errno.EBUSY, errno.ENODEV):
+                raise
+            return error.errno == errno.ENODEV
+    return True
 
 
 class Site(contextlib.ExitStack):
     """One host, which is off at first."""
 
-    def __init__(self, name: str, keys: Path, srv: Path) -> None:
+    def __init__(self, name: str, keys: Path, srv: Path, addresses: dict[str, str]) -> None:
         super().__init__()
         self.name, self.dir, self.srv = name, keys / name, srv
         self.disks: dict[str, str] = {}
         self.init = 0
         self.power = contextlib.ExitStack()
-        self.install(keys)
+        self.install(keys, addresses)
         self.network = self.hold("unshare", "--net", "sh", "-c", "echo; read line", within=self)
         self.callback(self.power.close)
 
-    def install(self, keys: Path) -> None:
+    def install(self, keys: Path, addresses: dict[str, str]) -> None:
         """Writes what the package and the administrator would have put on it."""
         upper, ssh = self.dir / "upper", self.dir / "upper-root/.ssh"
         units = upper / "usr/lib/systemd/system"
@@ -72,8 +89,11 @@ class Site(contextlib.ExitStack):
         for unit in (SCRIPTS.parents[1] / "xtask/packaging").glob("outrider-*.*"):
             shutil.copy(unit, units)
         (upper / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
-        (upper / "etc/hosts").write_text("".join(f"{ADDRESSES[it]} {it}\n" for it in ADDRESSES))
+        (upper / "etc/hosts").write_text("".join(f"{addresses[it]} {it}\n" for it in addresses))
         (upper / "etc/shadow").write_text("root:*:::::::\n")
+        if not (keys / "host").exists():
+            return
+
         (self.dir / "upper-ssh/sshd_config").write_text(SSHD_CONFIG)
         shutil.copy(keys / "host", self.dir / "upper-ssh/key")
         shutil.copy(keys / "admin", ssh / "id_ed25519")
@@ -103,19 +123,32 @@ class Site(contextlib.ExitStack):
     def boot(self) -> None:
         """Starts it, with sshd and its enabled units."""
         (self.dir / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        mount_loops: set[int] = set()
+        self.power.callback(until, "the mounts' loop devices are removed",
+                            lambda: all(map(remove_loop_device, mount_loops)))
         parent = self.hold("nsenter", "-t", self.network, "--net", "unshare", "--mount", "--uts",
                            "--ipc", "--pid", "--kill-child", "bash", "-ec", BOOT, "boot", self.dir,
                            self.name, self.srv, SCRIPTS, within=self.power)
         self.init = family(parent)[-2]
+        # The watchdogs, which would remove these devices, die with the host.
+        self.power.callback(lambda: mount_loops.update(self.mount_loops()))
         for name, device in self.disks.items():
             os.mknod(self.path(device), stat.S_IFBLK | 0o600, os.stat(device).st_rdev)
             self.path(f"/dev/{name}").symlink_to(Path(device).name)
         for number in MOUNT_LOOPS:
             node = self.path(f"/dev/loop{number}")
-            os.mknod(node, stat.S_IFBLK | 0o600, os.makedev(LOOP_MAJOR, number))
+            # A disk may have such a number too.
+            with contextlib.suppress(FileExistsError):
+                os.mknod(node, stat.S_IFBLK | 0o600, os.makedev(LOOP_MAJOR, number))
         self.ip("link set eth0 up")
         self.ip("route replace 10.0.0.0/16 dev eth0")
         self.sh("systemctl default")
+
+    def mount_loops(self) -> list[int]:
+        """The numbers of the loop devices that its mounts have taken."""
+        table = Path(f"/proc/{self.init}/mountinfo").read_text()
+        numbers = re.findall(rf" {LOOP_MAJOR}:(\d+) .* fuseblk\.outrider ", table)
+        return [int(number) for number in numbers]
 
     def lose_power(self) -> None:
         """Kills all its processes. The other host gets no notice."""
@@ -140,6 +173,12 @@ class Site(contextlib.ExitStack):
                 raise RuntimeError(f"{self.name}: {script}: {status}: {out.read()}{errors.read()}")
             return out.read().strip()
 
+    def shell(self) -> Shell:
+        """A shell for the manual's sessions, which shows each disk by its name."""
+        shell = Shell(["nsenter", "-t", str(self.init), "--all"], ENVIRONMENT)
+        shell.names = {device: f"/dev/{name}" for name, device in self.disks.items()}
+        return shell
+
     def traffic(self) -> int:
         """The bytes that its link has carried, in both directions and with all headers."""
         counters = self.path("/sys/class/net/eth0/statistics")
@@ -153,18 +192,19 @@ class Site(contextlib.ExitStack):
 
 
 @contextlib.contextmanager
-def sites(srv: Path) -> Iterator[tuple[Site, Site]]:
-    """Both hosts, with this directory as /srv. Root can log in from each to the other."""
+def sites(srv: Path, addresses: dict[str, str] = ADDRESSES,
+          has_ssh: bool = True) -> Iterator[tuple[Site, Site]]:
+    """Both hosts, with this directory as /srv. With ssh, root can log in from each to the other."""
     os.umask(0o022)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with contextlib.ExitStack() as stack:
         keys = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
-        for key in "host", "admin":
+        for key in ("host", "admin") if has_ssh else ():
             run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", keys / key)
-        one, two = (stack.enter_context(Site(name, keys, srv)) for name in ADDRESSES)
+        one, two = (stack.enter_context(Site(name, keys, srv, addresses)) for name in addresses)
         one.ip(f"link add eth0 type veth peer eth0 netns {two.network}")
         for site in one, two:
             stack.push(site.tell_failure)
             site.ip("link set lo up")
-            site.ip(f"address add {ADDRESSES[site.name]} dev eth0")
+            site.ip(f"address add {addresses[site.name]} dev eth0")
         yield one, two

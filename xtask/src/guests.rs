@@ -1,7 +1,7 @@
 //! A cluster of Linux guests on a shared disk: runs `tests/guests/main.py`, which describes it.
 
 use crate::arch::Arch;
-use crate::fsx::{build_fsx, fsx};
+use crate::published::FSX;
 use crate::tools::{
     Failure, IP, PYTHON, QEMU, Tool, Tools, build_test_program, root, succeed, target,
 };
@@ -52,14 +52,14 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         }
         let runs = |incident: &str| has(incident) || has("all");
         if runs("fsx") {
-            python.env("FSX", fsx(tools)?);
+            python.env("FSX", FSX.provide(tools)?);
         }
         if has("--arm64") {
             tools.need(&QEMU_ARM64)?;
             let arch = Arch::arm64(tools)?;
             python.env("ARM64_PACKAGE", package::uncompressed_for(tools, &arch, has("--dev"))?);
             if runs("fsx") {
-                python.env("ARM64_FSX", build_fsx(tools, &arch)?);
+                python.env("ARM64_FSX", FSX.build(tools, &arch)?);
             }
             if runs("posix") {
                 python.env("ARM64_TESTS", arch.build_tests("real")?);

@@ -7,13 +7,14 @@ mod arch;
 mod bench;
 mod ci;
 mod cluster;
+mod docs;
 mod files;
-mod fsx;
 mod guests;
 mod image;
 mod kubernetes;
 mod licences;
 mod package;
+mod published;
 mod stress;
 mod tools;
 mod trace;
@@ -46,6 +47,8 @@ enum Task {
     Trace(trace::Options),
     /// Build a Debian package, and an archive to unpack at `/`.
     Package(package::Options),
+    /// Build the manual as a site with search, in target/docs.
+    Docs,
     /// Run all tests: those of the crates, of the image on QEMU, and of clusters.
     Test {
         /// Run only tests whose names contain this.
@@ -177,6 +180,7 @@ fn main() -> ExitCode {
         Task::Image { iso: true } => image::run_with_iso(&tools),
         Task::Trace(options) => trace::run(&tools, options),
         Task::Package(options) => package::run(&tools, options),
+        Task::Docs => docs::run(&tools),
         Task::Test { short: true, .. } => ci::test::short::run(&tools),
         Task::Test { filter, .. } => ci::test::run(&tools, filter.as_deref()),
         Task::Quick(options) => ci::quick::run(&tools, options),

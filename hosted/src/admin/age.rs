@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-/// The lead that sound clocks may have. The alerts in `docs/operate/monitoring.md` allow the same.
+/// The lead that sound clocks may have. The alerts in `docs/reference/alerts.yaml` allow the same.
 const TOLERANCE: Duration = Duration::from_mins(5);
 
 /// The distance of a date from the present.

@@ -2,45 +2,62 @@
 //! them current. `OUTRIDER_BLESS=1 cargo test --bin outrider reference` writes them.
 
 use super::Program;
-use super::help::{GROUPS, Group, OTHER_MOUNT_OPTIONS, Shown};
+use super::help::{GROUPS, OTHER_MOUNT_OPTIONS};
 use clap::{Arg, Command, CommandFactory};
 use outrider_core::metrics::definitions::METRICS;
 use outrider_hosted::mount::MOUNT_OPTIONS;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// The pages that explain a command's subject.
+/// The pages that explain a command's subject, by their paths in `docs`.
 const GUIDES: &[(&str, &[&str])] = &[
-    ("../deploy/install.md", &["mkfs", "server", "mount"]),
-    ("mount-options.md", &["mount"]),
-    ("../deploy/install.md", &["probe"]),
-    ("../operate/monitoring.md", &["status"]),
-    ("../operate/scrubbing.md", &["scrub"]),
-    ("../operate/stopping.md", &["umount"]),
-    ("../operate/performance.md", &["top"]),
-    ("../deploy/doctor.md", &["doctor"]),
-    ("../operate/quotas.md", &["quota"]),
-    ("../services/virtual-machines.md", &["export"]),
-    ("../protect/clones.md", &["clone"]),
-    ("../protect/snapshots.md", &["snapshot"]),
-    ("../protect/schedule.md", &["snapshot auto"]),
-    ("../protect/replicas.md", &["replica"]),
-    ("archive.md", &["archive"]),
-    ("../protect/device-copies.md", &["freeze", "thaw"]),
-    ("../operate/upgrade.md", &["reload", "enable"]),
-    ("../operate/reconfigure.md", &["resize", "servers", "enable", "trim", "tune"]),
-    ("../protect/checksums.md", &["checksums", "scrub"]),
-    ("../protect/checksums.md", &["bad-data"]),
-    ("check.md", &["check"]),
-    ("../recover/repair.md", &["repair", "salvage"]),
-    ("../deploy/fencing.md", &["fenced", "reserve"]),
-    ("metrics.md", &["metrics"]),
-    ("../recover/debugging.md", &["log-level", "locks"]),
-    ("offline.md", &["seal", "release", "stage", "data-waiting"]),
-    ("offline.md", &["data-wait-err", "setattr", "punch-offline", "move-blocks"]),
-    ("offline.md", &["list-hidden-xattrs", "search-xattrs"]),
-    ("offline.md", &["read-xattr-index", "read-xattr-totals"]),
+    ("deploy/install.md", &["mkfs", "server", "mount", "probe"]),
+    ("reference/mount-options.md", &["mount"]),
+    ("deploy/doctor.md", &["doctor"]),
+    ("deploy/fencing.md", &["fenced", "reserve"]),
+    ("operate/monitoring.md", &["status"]),
+    ("operate/scrubbing.md", &["scrub"]),
+    ("operate/stopping.md", &["umount"]),
+    ("operate/performance.md", &["top"]),
+    ("operate/quotas.md", &["quota"]),
+    ("operate/upgrade.md", &["reload"]),
+    ("operate/reconfigure.md", &["resize", "servers", "enable", "trim", "tune"]),
+    ("services/virtual-machines.md", &["export"]),
+    ("protect/clones.md", &["clone"]),
+    ("protect/snapshots.md", &["snapshot"]),
+    ("protect/schedule.md", &["snapshot auto"]),
+    ("protect/replicas.md", &["replica"]),
+    ("protect/device-copies.md", &["freeze", "thaw"]),
+    ("protect/checksums.md", &["checksums", "scrub", "bad-data"]),
+    ("recover/repair.md", &["repair", "salvage"]),
+    ("recover/incidents.md", &["incidents"]),
+    ("recover/debugging.md", &["log-level", "locks"]),
+    ("reference/archive.md", &["archive"]),
+    ("reference/check.md", &["check"]),
+    ("reference/metrics.md", &["metrics"]),
+    ("reference/offline.md", &["seal", "release", "stage", "data-waiting"]),
+    ("reference/offline.md", &["data-wait-err", "setattr", "punch-offline", "move-blocks"]),
+    ("reference/offline.md", &["list-hidden-xattrs", "search-xattrs"]),
+    ("reference/offline.md", &["read-xattr-index", "read-xattr-totals"]),
 ];
+
+const COMMANDS_SOURCE: &str = "the definitions in hosted/src/cli";
+
+fn docs() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
+}
+
+/// A link from the page of a command to this one, with its title.
+fn link(page: &str) -> String {
+    let text = fs::read_to_string(docs().join(page)).expect(page);
+    let title = text.lines().next().expect("it has a title").trim_start_matches("# ");
+    format!("[{title}](../../{page})")
+}
+
+/// Keeps a Markdown renderer from taking words of a help text for HTML.
+fn escaped(text: &str) -> String {
+    text.replace('<', "\\<")
+}
 
 fn title(title: &str, source: &str) -> String {
     format!("# {title}\n\n<!-- Generated from {source}. Edit that, not this page. -->\n\n")
@@ -48,7 +65,7 @@ fn title(title: &str, source: &str) -> String {
 
 fn description(command: &Command) -> String {
     let text = command.get_long_about().or(command.get_about()).expect("it is documented");
-    format!("{}.\n\n", text.to_string().trim_end_matches('.'))
+    format!("{}.\n\n", escaped(text.to_string().trim_end_matches('.')))
 }
 
 /// The way to write an argument, such as `-o, --offset SIZE`.
@@ -64,6 +81,7 @@ fn form(arg: &Arg) -> String {
 /// An argument as an item of a list.
 fn item(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).expect("it is documented").to_string();
+    let help = escaped(&help);
     let mut text =
         format!("* `{}`: {}.", form(arg), help.trim_end_matches('.').replace("\n\n", " "));
     if !arg.get_action().takes_values() {
@@ -79,78 +97,52 @@ fn item(arg: &Arg) -> String {
     text + "\n"
 }
 
-/// The section of a command, followed by those of its actions.
+/// The text below a command's heading, followed by the sections of its actions.
 fn section(command: &Command, name: &str, level: usize) -> String {
     let usage = command.clone().render_usage().to_string().replace("Usage: ", "");
-    let mut text = format!("{} {name}\n\n```text\n{usage}\n```\n\n", "#".repeat(level));
+    let mut text = format!("```text\n{usage}\n```\n\n");
     text += &description(command);
     let args = command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help");
     let (operands, options): (Vec<&Arg>, _) = args.partition(|arg| arg.is_positional());
     text.extend(operands.into_iter().chain(options).map(item));
     let guides = GUIDES.iter().filter(|(_, commands)| commands.contains(&name));
-    let links: Vec<String> =
-        guides.map(|(page, _)| format!("[{}]({page})", page.trim_start_matches("../"))).collect();
+    let links: Vec<String> = guides.map(|(page, _)| link(page)).collect();
     if !links.is_empty() {
         text += &format!("\nSee {}.\n", links.join(" and "));
     }
     text = format!("{}\n\n", text.trim_end().replace("\n\n\n", "\n\n"));
-    let actions = command.get_subcommands().filter(|action| action.get_name() != "help");
-    text.extend(actions.map(|it| section(it, &format!("{name} {}", it.get_name()), level + 1)));
+
+    for action in command.get_subcommands().filter(|action| action.get_name() != "help") {
+        let name = format!("{name} {}", action.get_name());
+        text += &format!("{} {name}\n\n", "#".repeat(level + 1));
+        text += &section(action, &name, level + 1);
+    }
     text
 }
 
-/// A page of commands.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Page {
-    Main,
-    Monitoring,
-    Snapshots,
-    LowLevel,
+fn command_page(program: &Command, name: &str) -> String {
+    let command = program.find_subcommand(name).expect("it is defined");
+    let text = title(&format!("outrider {name}"), COMMANDS_SOURCE) + &section(command, name, 1);
+    format!("{}\n", text.trim_end())
 }
 
-impl Page {
-    fn of(group: &Group, command: &str) -> Page {
-        if ["clone", "snapshot", "replica"].contains(&command) {
-            Page::Snapshots
-        } else if group.shown == Shown::Omitted || group.commands.contains(&"changes") {
-            Page::LowLevel
-        } else if group.commands.contains(&"metrics") {
-            Page::Monitoring
-        } else {
-            Page::Main
-        }
-    }
-}
-
-fn commands(page: Page, heading: &str) -> String {
-    let mut program = Program::command();
-    program.build();
-    let mut text = title(heading, "the definitions in hosted/src/cli");
-    let names =
-        |group: &'static Group| group.commands.iter().filter(move |it| Page::of(group, it) == page);
+/// The list of all commands, and the rules that they share.
+fn command_index(program: &Command) -> String {
+    let mut text = title("Commands", COMMANDS_SOURCE);
     text += "| purpose | commands |\n|---|---|\n";
-    for group in GROUPS.iter().filter(|it| names(it).next().is_some()) {
-        let links = names(group).map(|name| format!("[{name}](#{name})"));
+    for group in GROUPS {
+        let links = group.commands.iter().map(|name| format!("[{name}](commands/{name}.md)"));
         text += &format!("| {} | {} |\n", group.purpose, links.collect::<Vec<_>>().join(", "));
     }
-    text.push('\n');
-    if page == Page::Main {
-        text += "The commands for [snapshots, clones and replicas](snapshot-commands.md), those \
-                 for [monitoring and debugging](monitoring-commands.md), and the \
-                 [low-level commands](low-level-commands.md) for tracking changes and for \
-                 archivers, have their own pages. [JSON](json.md) describes the output of \
-                 `--json`.\n\n## All commands\n\n";
-        text += description(&program).split_once("\n\n").expect("the summary comes first").1;
-    }
-    for name in GROUPS.iter().flat_map(names) {
-        text += &section(program.find_subcommand(name).expect("it is defined"), name, 2);
-    }
+
+    text += "\n[JSON](json.md) describes the output of `--json`.\n\n## All commands\n\n";
+    text += description(program).split_once("\n\n").expect("the summary comes first").1;
     format!("{}\n", text.trim_end())
 }
 
 fn mount_options() -> String {
     let mut text = title("Mount options", "hosted/src/mount/options/table.rs");
-    text += "Give these to [`outrider mount -o`](commands.md#mount), or in fstab. ";
+    text += "Give these to [`outrider mount -o`](commands/mount.md), or in fstab. ";
     text += &format!("{OTHER_MOUNT_OPTIONS}\n\n");
     for option in MOUNT_OPTIONS {
         text += &format!("* `{}`: {}", option.forms.join("`, `"), option.help);
@@ -164,7 +156,7 @@ fn mount_options() -> String {
 
 fn metrics() -> String {
     let mut text = title("Metrics", "core/src/metrics/definitions.rs");
-    text += "[`outrider metrics`](monitoring-commands.md#metrics) prints or serves these, and so \
+    text += "[`outrider metrics`](commands/metrics.md) prints or serves these, and so \
              does the option `metrics` of a mount or a server. All have the volume's `label` and \
              `uuid` as labels.\n\n| metric | type | meaning |\n|---|---|---|\n";
     for metric in METRICS {
@@ -176,26 +168,26 @@ fn metrics() -> String {
 
 #[test]
 fn reference_pages_are_current() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
-    let pages = [
-        ("commands.md", commands(Page::Main, "Commands")),
-        (
-            "monitoring-commands.md",
-            commands(Page::Monitoring, "Commands for monitoring and debugging"),
-        ),
-        (
-            "snapshot-commands.md",
-            commands(Page::Snapshots, "Commands for snapshots, clones and replicas"),
-        ),
-        ("low-level-commands.md", commands(Page::LowLevel, "Low-level commands")),
-        ("mount-options.md", mount_options()),
-        ("metrics.md", metrics()),
+    let mut program = Program::command();
+    program.build();
+    let mut pages = vec![
+        ("commands.md".to_owned(), command_index(&program)),
+        ("mount-options.md".to_owned(), mount_options()),
+        ("metrics.md".to_owned(), metrics()),
     ];
+    let names = Vec::from_iter(GROUPS.iter().flat_map(|group| group.commands));
+    for name in &names {
+        pages.push((format!("commands/{name}.md"), command_page(&program, name)));
+    }
+
+    let dir = docs().join("reference");
     for (name, text) in pages {
         if std::env::var_os("OUTRIDER_BLESS").is_some() {
-            fs::write(dir.join(name), &text).expect("the page can be written");
+            fs::write(dir.join(&name), &text).expect("the page can be written");
         }
-        let is_current = fs::read_to_string(dir.join(name)).is_ok_and(|page| page == text);
+        let is_current = fs::read_to_string(dir.join(&name)).is_ok_and(|page| page == text);
         assert!(is_current, "{name} is outdated: run this test with OUTRIDER_BLESS=1");
     }
+    let found = fs::read_dir(dir.join("commands")).expect("it exists").count();
+    assert_eq!(found, names.len(), "docs/reference/commands has a page of no command");
 }

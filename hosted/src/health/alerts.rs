@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+const BASIC: &str = "hosted/src/health/alerts/basic.yaml";
 const CHART: &str = "hosted/csi/chart/alerts.yaml";
 /// The start of the part of that file which is not generated.
 const DRIVER_GROUP: &str = "  - name: outrider-csi\n";
@@ -41,12 +42,12 @@ fn annotations(alert: &str) -> String {
     fields.map_or(String::new(), |(one, other)| format!("        annotations:\n{one}{other}"))
 }
 
-/// The manual's basic rules, and one for each other condition.
+/// The basic rules, and one for each other condition.
 fn rules() -> String {
-    let page = read("docs/operate/monitoring.md");
-    let block = page.split("```").find_map(|block| block.strip_prefix("yaml\ngroups:")).unwrap();
-    let mut basic = block.split(RULE);
-    let mut text = format!("# Generated from docs/operate/monitoring.md and {SOURCE}.\ngroups:");
+    let file = read(BASIC);
+    let (_, groups) = file.split_once("groups:").unwrap();
+    let mut basic = groups.split(RULE);
+    let mut text = format!("# Generated from {BASIC} and {SOURCE}.\ngroups:");
     text += basic.next().unwrap();
     for rule in basic {
         text += &format!("{RULE}{rule}{}", annotations(rule.lines().next().unwrap()));
@@ -67,7 +68,8 @@ fn page() -> String {
     let mut text = format!(
         "# Conditions\n\n<!-- Generated from {SOURCE}. -->\n\nThese conditions decide \
          [a volume's health](../operate/monitoring.md#health). [alerts.yaml](alerts.yaml) has \
-         their alerts.\n\n| condition | severity | meaning | remedy | alert |\n|---|---|---|---|---|\n"
+         their alerts.\n\n\
+         | condition | severity | meaning | remedy | alert |\n|---|---|---|---|---|\n"
     );
     for condition @ Condition { name, severity, summary, remedy, .. } in CONDITIONS {
         let (severity, alert) = (severity.name(), alert_name(condition));

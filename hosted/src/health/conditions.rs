@@ -41,8 +41,8 @@ impl Severity {
 pub(super) enum Alert {
     /// A generated one, which fires when the gauge has been set for this many minutes.
     AfterMinutes(u32),
-    /// This one of docs/operate/monitoring.md. It needs no gauge, which older exporters and the
-    /// server image lack.
+    /// This one of `alerts/basic.yaml`. It needs no gauge, which older exporters and the server
+    /// image lack.
     Basic(&'static str),
 }
 

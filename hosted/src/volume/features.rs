@@ -44,11 +44,12 @@ pub(crate) fn describe(incompat: u64) -> String {
         return format!("features {}", summary(incompat));
     }
 
-    let added = names(incompat & !INCOMPAT_DEFAULT);
-    if added.is_empty() {
-        "with the default features".to_owned()
-    } else {
-        format!("with the default features and {}", added.join(", "))
+    match names(incompat & !INCOMPAT_DEFAULT).as_slice() {
+        [] => "with the default features".to_owned(),
+        [only] => format!("with the default features, plus {only}"),
+        [others @ .., last] => {
+            format!("with the default features, plus {} and {last}", others.join(", "))
+        }
     }
 }
 
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(describe(INCOMPAT_DEFAULT), "with the default features");
         assert_eq!(
             describe(INCOMPAT_DEFAULT | snapshots),
-            "with the default features and clones, snapshots"
+            "with the default features, plus clones and snapshots"
         );
         assert_eq!(describe(parse("0.2").unwrap().bit), "features 0.2");
     }

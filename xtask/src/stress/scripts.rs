@@ -147,7 +147,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
             python.env("IMAGE", image::build()?);
         }
         if matches!(script, Script::FsxChecksums | Script::FsxClones | Script::FsxMemory) {
-            python.env("FSX", crate::fsx::fsx(tools)?).env("SEED", seed.to_string());
+            python.env("FSX", crate::published::FSX.provide(tools)?).env("SEED", seed.to_string());
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         succeed(&name, &mut python).map(|()| 0)

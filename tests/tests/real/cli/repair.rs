@@ -257,7 +257,13 @@ impl Drop for Mounts {
 /// the caller.
 fn follow(volume: &Volume, heading: &str, statuses: &[i32]) {
     let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
-    let mut block = section.split("```\n").nth(1).unwrap().replace("\\\n", "");
+    let (language, block) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
+    let mut block = block.replace("\\\n", "");
+    if language == "console" {
+        // `manual.py` compares the output.
+        let commands = block.lines().filter_map(|line| line.strip_prefix("# "));
+        block = commands.collect::<Vec<_>>().join("\n");
+    }
     for (theirs, ours) in
         [("/dev/sdb", "volume"), ("/data", "data"), ("/mnt", "mnt"), ("/root/", ""), ("/srv/", "")]
     {

@@ -294,17 +294,39 @@ fn no_link_is_dead_and_no_file_is_missing() {
     assert!(followed > 50, "{followed} links");
 }
 
+/// The site has only the pages that its table of contents lists, and nothing outside `docs`.
+#[test]
+fn site_has_every_page_and_every_target_of_a_link() {
+    const CONTENTS: &str = "docs/SUMMARY.md";
+    // Released messages name the last two, which only lead to other pages.
+    const UNLISTED: [&str; 3] = [CONTENTS, "docs/operating.md", "docs/upgrade.md"];
+
+    let contents = read(CONTENTS);
+    let listed: BTreeSet<String> =
+        links(&contents).into_iter().filter_map(|link| target(CONTENTS, link)).collect();
+    let files = files();
+    let pages = files.iter().filter(|file| file.starts_with("docs/") && file.ends_with(".md"));
+
+    for page in pages.filter(|page| !UNLISTED.contains(&page.as_str())) {
+        assert!(listed.contains(page), "{CONTENTS} lacks {page}");
+
+        let text = prose(&read(page));
+        let paths = links(&text).into_iter().filter_map(|link| link.split('#').next());
+        for path in paths.filter(|path| !path.is_empty() && !path.starts_with("https://")) {
+            let to = target(page, path).unwrap_or_default();
+            let is_copied = to.starts_with("docs/") && !to.ends_with(".md") && files.contains(&to);
+            assert!(listed.contains(&to) || is_copied, "{page}: {path} is not on the site");
+        }
+    }
+}
+
 #[test]
 fn dead_links_are_reported() {
     let files = files();
     let from = "docs/start.md";
-    for link in [
-        "start.md",
-        "../README.md",
-        "reference/",
-        "#try-it-on-one-machine",
-        "reference/check.md#findings",
-    ] {
+    for link in
+        ["start.md", "../README.md", "reference/", "#clean-up", "reference/check.md#findings"]
+    {
         assert!(link_resolves(from, link, &files), "{link}");
     }
     for link in ["Cargo.toml", "../../x", "/etc", "#nowhere", "start.md#nowhere", "reference#times"]

@@ -1,7 +1,7 @@
 //! The options and the prerequisites of `torture --hosts`, which the program `torture` carries out.
 
 use super::Options;
-use crate::fsx::fsx;
+use crate::published::FSX;
 use crate::tools::{
     Failure, IP, PGREP, PYTHON, Profile, QEMU, SQLITE, Tools, build_program, build_test_program,
     target,
@@ -68,7 +68,7 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
         tools.need_mounts()?;
         tools.need_all(&[IP, QEMU, PGREP, PYTHON, SQLITE])?;
     }
-    match (!soak.no_fsx).then(|| fsx(tools)) {
+    match (!soak.no_fsx).then(|| FSX.provide(tools)) {
         None => {}
         Some(Err(Failure(why))) if tools.option().is_some() => {
             eprintln!("xtask: the soak runs without fsx: {why}");

@@ -1,0 +1,69 @@
+# The alerts that do not need the gauge outrider_condition. `alerts.rs` adds their annotations, and
+# generates the other alerts.
+groups:
+  - name: outrider
+    rules:
+      - alert: OutriderTargetDown
+        expr: up{job=~".*outrider.*"} == 0
+        for: 5m
+      - alert: OutriderAbsent
+        expr: absent(outrider_up) and absent(outrider_replica_state_timestamp_seconds)
+        for: 10m
+      - alert: OutriderMountFails
+        expr: outrider_mount_works == 0
+        for: 5m
+      - alert: OutriderDown
+        expr: outrider_up == 0
+        for: 1m
+      - alert: OutriderClientEvicted
+        expr: outrider_mounts{state="cut_off"} > 0
+        for: 5m
+      - alert: OutriderEviction
+        expr: increase(outrider_evictions_total[10m]) > 0
+      - alert: OutriderNodeUnreachable
+        expr: outrider_mounts{state="silent"} > 0 or outrider_unreachable_servers > 0
+        for: 1m
+      - alert: OutriderRequestsWait
+        expr: outrider_longest_lock_wait_seconds > 30
+        for: 1m
+      - alert: OutriderNearlyFull
+        expr: outrider_free_bytes / outrider_volume_bytes < 0.05
+        for: 10m
+      - alert: OutriderSnapshotOverdue
+        expr: time() - (max_over_time(outrider_snapshot_timestamp_seconds[7d]) > 0) > 26 * 3600
+          and outrider_snapshot_timestamp_seconds
+          and count_over_time((outrider_snapshot_timestamp_seconds
+            > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
+          or outrider_snapshot_timestamp_seconds - time() > 300
+      - alert: OutriderReplicaBehind
+        expr: time() - max by (uuid, label, replica)
+            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 26 * 3600
+          or time() - max by (uuid, label, replica)
+            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 2 * 3600
+          and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
+          or max by (uuid, label, replica) (outrider_replica_timestamp_seconds) - time() > 300
+      - alert: OutriderReplicaOutdated
+        expr: time() - outrider_replica_state_timestamp_seconds > 26 * 3600
+          or outrider_replica_state_timestamp_seconds - time() > 300
+        for: 1h
+      - alert: OutriderReplicaUpdateFails
+        expr: outrider_replica_update_failed > 0
+        for: 1h
+      - alert: OutriderReplicaDiffers
+        expr: outrider_replica_differing_blocks > 0
+      - alert: OutriderDataLost
+        expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal|lost-incidents"} > 0
+      - alert: OutriderNeedsRepair
+        expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
+      - alert: OutriderBadBlockNotHealed
+        expr: outrider_bad_blocks{state="recoverable"} > 0
+        for: 15m
+      - alert: OutriderDeviceCorruptsBlocks
+        expr: increase(outrider_bad_blocks_found_total[1d]) > 0
+      - alert: OutriderFileDataCorrupt
+        expr: increase(outrider_mount_events_total{event="checksum_errors"}[1d]) > 0
+      - alert: OutriderExportStalled
+        expr: outrider_mount_exports{state=~"lost|blocked|no_space|outdated|stuck"} > 0
+        for: 1m
+      - alert: OutriderExportRequestsFail
+        expr: increase(outrider_mount_export_io_total{kind="errors"}[10m]) > 0
