@@ -239,6 +239,9 @@ pjdfstest*) skip "other projects' test suites" ;;
 journalctl* | *outrider-trace*) skip "needs the journal, or the trace of a guest" ;;
 qemu-system* | 'qm set'* | *'qm create'* | -drive*) skip "needs a hypervisor" ;;
 'outrider reserve on'*) skip "needs a SCSI or NVMe disk" ;;
+*'cryptsetup luksFormat'*) skip "needs the device mapper" ;;
+'# on host'*) skip "needs two hosts; scripts/replicas.py runs the present page" ;;
+'find /proc/PID'*) skip "needs a mount that cannot exit" ;;
 esac
 
 mount -o remount,bind,ro /sys
@@ -316,6 +319,11 @@ case $EXAMPLE in
 # Checksums, clones and snapshots
 'outrider enable checksums'*) mounted /data --compat 0.3; example; has_feature checksums
     outrider scrub --data /data ;;
+'outrider checksums show'*) mounted /data; example >/tmp/printed; printed '^on .*/data/file' ;;
+'outrider checksums off'*) mounted /data; mkdir /data/db; example; cp /data/file /data/db
+    outrider checksums show /data/db/file >/tmp/printed; printed '^off ' ;;
+'outrider checksums add --unit'*) mounted /data; install -D -t /data/templates /data/file; example
+    outrider checksums show /data/templates/file >/tmp/printed; printed '^on +4 KiB' ;;
 *noverify*) mounted /data; install -D /data/file /data/films/one.mkv; example
     cmp /data/{file,films/one.rescued} ;;
 'outrider enable clones'*) mounted /data; example; has_feature clones ;;
@@ -323,6 +331,7 @@ case $EXAMPLE in
     cmp /data/{file,web.raw} ;;
 'outrider clone /data/web'*) mounted /data -O clones; cp /data/{file,web.raw}; example
     cmp /data/file /backup/web.raw ;;
+*'--replace --in-place'*) since_monday db/file; example; has_file /data/db ;;
 'outrider clone -r'*) since_monday db/file; example; has_file /data/db
     grep changed /data/db.test/file ;;
 'outrider clone --replace'*) since_monday web.raw db/file; example; has_file /data/db
@@ -333,6 +342,13 @@ case $EXAMPLE in
     cmp /data/{file,home/ann/plan.txt} ;;
 *outrider-snapshot@data.timer*) mounted /data -O snapshots; example; wait $!
     has_file /data/.snapshots/* ;;
+'outrider snapshot hold'*) since_monday; example; has_feature snapshot-holds
+    outrider snapshot delete /data monday ;;
+'outrider snapshot delete --wait'*) since_monday; example; [ ! -e /data/.snapshots/monday ] ;;
+'outrider snapshot diff'*rsync*) since_monday plan; cp -a /data/.snapshots/monday /copy
+    outrider snapshot create /data tuesday; example; grep changed /copy/plan ;;
+'outrider snapshot diff'*) since_monday plan; outrider snapshot create /data tuesday
+    example >/tmp/printed; printed '^M /plan' ;;
 *'tuesday --at'*) since_monday home/file; example
     grep changed /data/home/.snapshots/tuesday/file ;;
 
@@ -367,6 +383,11 @@ case $EXAMPLE in
     example >/tmp/printed; printed plan; printed 4096 ;;
 
 # Backup
+# `scripts/snapshots.py nights` runs borg and restic.
+'tar -C /snap -g'*) since_monday; outrider snapshot mount /data monday /snap
+    EXAMPLE=$(head -1 <<<"$EXAMPLE") example; in_tar ./*.tar ;;
+'sed -zi'*) tar -C /snap -g /var/lib/backup.state -cf empty.tar .; began=1000 example
+    head -z -n1 /var/lib/backup.state >/tmp/printed; printed 999 ;;
 *take-snapshot*rsync*) mounted /data; example; has_file /backup ;;
 *take-snapshot*) mounted /data; example; in_tar backup.tar ;;
 *'create /data backup'*) mounted /data -O snapshots; sh -c "$EXAMPLE"; in_tar backup.tar
