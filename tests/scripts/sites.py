@@ -63,6 +63,24 @@ def remove_loop_device(number: int) -> bool:
     return True
 
 
+def attach_loop_device(file: Path) -> str:
+    """A loop device over the file, which is not one of `MOUNT_LOOPS`.
+
+    Every host has the nodes of those, so the hosts of another test would find this disk's label.
+    `losetup --find` can return one of them, after a killed mount has left it behind.
+    """
+    for number in range(MOUNT_LOOPS.start):
+        device = f"/dev/loop{number}"
+        try:
+            run("losetup", "--direct-io=on", device, file, env=ENVIRONMENT)
+        except RuntimeError as error:
+            if os.strerror(errno.EBUSY) not in str(error):
+                raise
+        else:
+            return device
+    raise RuntimeError("no loop device is free")
+
+
 class Site(contextlib.ExitStack):
     """One host, which is off at first."""
 
@@ -116,7 +134,7 @@ class Site(contextlib.ExitStack):
         """Gives it a disk from its next boot on, which is new if it has a size."""
         if mib:
             run("truncate", "-s", f"{mib}M", file)
-        self.disks[name] = run("losetup", "--find", "--show", "--direct-io=on", file)
+        self.disks[name] = attach_loop_device(file)
         self.callback(run, "losetup", "--detach", self.disks[name])
         self.callback(self.power.close)
 
@@ -137,9 +155,7 @@ class Site(contextlib.ExitStack):
             self.path(f"/dev/{name}").symlink_to(Path(device).name)
         for number in MOUNT_LOOPS:
             node = self.path(f"/dev/loop{number}")
-            # A disk may have such a number too.
-            with contextlib.suppress(FileExistsError):
-                os.mknod(node, stat.S_IFBLK | 0o600, os.makedev(LOOP_MAJOR, number))
+            os.mknod(node, stat.S_IFBLK | 0o600, os.makedev(LOOP_MAJOR, number))
         self.ip("link set eth0 up")
         self.ip("route replace 10.0.0.0/16 dev eth0")
         self.sh("systemctl default")

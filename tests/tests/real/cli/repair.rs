@@ -296,7 +296,8 @@ fn recovery_page_leads_from_eio_to_a_complete_volume() {
     outrider(&volume, &["mount", "volume", "data"], 0);
     let error = fs::read(data.join(name(60))).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
-    follow(&volume, "Find the cause", &[0, 4]);
+    // `status --brief` exits with 1 for a degraded volume.
+    follow(&volume, "Find the cause", &[1, 4]);
     follow(&volume, "Stop the volume", &[0]);
     server.stop();
     let corrupt = fs::read(volume.device()).unwrap();
