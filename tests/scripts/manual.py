@@ -20,7 +20,7 @@ from sites import Site, sites
 
 ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.0.2"}
 DISK_MIB, BLOCK = 1024, 4096
-RUN_ELSEWHERE = {"protect/replicas.md", "archive/README.md"}
+RUN_ELSEWHERE = {"protect/replicas.md", "archive/README.md", "kubernetes/README.md"}
 # With a longer lease, a busy machine does not change the leader that the pages show.
 LEASE = "--lease-ms 3000"
 MARKER = "this block will be corrupted"

@@ -6,6 +6,8 @@ vary between runs, so only their presence is compared. A command must succeed, u
 shows one of the failures in `EXIT_CODES`.
 
 With OUTRIDER_BLESS=1, an output that differs is written to its page instead.
+
+    sessions.py PAGE    runs the session of that page that is on standard input, on this host
 """
 
 import contextlib
@@ -13,6 +15,7 @@ import os
 import re
 import select
 import subprocess
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,11 +27,12 @@ VARYING = re.compile(
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{8,}\b"
     r"|\d{4}-\d\d-\d\d([T -]\d\d(:\d\d)*(\.\d+)?( UTC|Z)?)?"
     r"|\b\d+m \d+s\b|\b(?!0 B\b)\d+(\.\d+)? ?(%|([KMGT]iB|bytes|B|[KMG]|us|ms|s|m|min|h|days?)\b)"
-    r"|\b\d{3,}\b|\d+ inodes?, \d+ items? in .*|run \d+|\d+ catalogs"
+    r"|\b\d{3,}\b|\d+ inodes?, \d+ items? in .*|run \d+|\d+ catalogs|/dev/loop\d+"
 )
 # These commands are repeated. What they report can follow the command before them by some seconds,
 # and a busy machine can refuse a reload.
-REPORT = re.compile(r"outrider (status|df|doctor|quota du|reload|\S+ (list|ls|status))\b|df ")
+REPORT = re.compile(r"(kubectl .* -- )?outrider(-csi)? "
+                    r"(status|df|doctor|quota du|reload|\S+ (list|ls|status))\b|df ")
 # The exit code of a command, if the command or what it shows has this text. The first one counts.
 EXIT_CODES = {
     r"has (\d+ )?errors?\b|with bad data;|^outrider bad-data list": 4,
@@ -157,3 +161,8 @@ def blocks(page: str) -> Iterator[tuple[str, str, str]]:
             heading = part[1]
         else:
             yield heading, part[2], part[3]
+
+
+if __name__ == "__main__":
+    with Shell([], dict(os.environ)) as local:
+        run_session(sys.argv[1], sys.stdin.read(), lambda _: local)

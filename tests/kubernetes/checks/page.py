@@ -1,4 +1,4 @@
-"""The user's page: each `sh` block runs as typed, and must have its effect."""
+"""The user's page: each block runs as typed, has its effect, and prints what the page shows."""
 
 import re
 import tempfile
@@ -9,11 +9,14 @@ from disk import DEVICE
 from pods import MOUNT, STATE, Pod, create_pod, pod_spec
 from release import Release
 
+PAGE = "kubernetes/README.md"
+BLOCK = re.compile(r"```(sh|console)\n(.*?)```", re.DOTALL)
 
-def read_blocks() -> dict[str, list[str]]:
-    """The blocks below each heading."""
-    sections = (ROOT / "docs/kubernetes/README.md").read_text().split("\n## ")
-    return {it.split("\n")[0]: re.findall(r"```sh\n(.*?)```", it, re.DOTALL) for it in sections}
+
+def read_blocks() -> dict[str, list[tuple[str, str]]]:
+    """The blocks below each heading, each after its language."""
+    sections = (ROOT / "docs" / PAGE).read_text().split("\n## ")
+    return {it.split("\n")[0]: BLOCK.findall(it) for it in sections}
 
 
 def check(release: Release) -> None:
@@ -23,16 +26,21 @@ def check(release: Release) -> None:
     directory = Path(tempfile.mkdtemp(dir=release.cluster.state))
     (directory / "hosted").symlink_to(ROOT / "hosted")
 
-    def follow(heading: str) -> None:
+    def follow(heading: str, count: int = 1) -> None:
         env = ["env", f"DISK={DEVICE}", f"IMAGE={image}", f"NEW_IMAGE={new_image}"]
-        run(*env, "bash", "-euo", "pipefail", "-c", blocks[heading].pop(0), cwd=directory)
+        for _ in range(count):
+            language, block = blocks[heading].pop(0)
+            if language == "sh":
+                run(*env, "bash", "-euo", "pipefail", "-c", block, cwd=directory)
+            else:
+                run("python3", "-B", ROOT / "tests/scripts/sessions.py", PAGE, stdin=block)
 
-    follow("Install")
-    follow("The first claim")
+    follow("Install", 2)
+    follow("The first claim", 2)
     expect_equal("the claim's size", first.capacity(), 1 << 30)
     follow("Grow a claim")
     wait("the new size", lambda: first.capacity() == 2 << 30, 20)
-    follow("Restore a deleted claim")
+    follow("Restore a deleted claim", 3)
     expect_equal("the restored file", first.sh("cat /data/greeting"), "hello")
     expect_equal("the restored size", first.capacity(), 2 << 30)
 
