@@ -59,17 +59,23 @@ fn odd_tree_is_rebuilt_from_a_directory_and_bad_objects_are_named() {
     run_script("directory");
 }
 
-#[test]
-fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
-    if !Need::Python.is_met() {
-        return;
-    }
+/// Whether rclone can be an S3 server. If not, the test is skipped.
+fn has_s3_server() -> bool {
     let mut rclone = Command::new(std::env::var_os("RCLONE").unwrap_or("rclone".into()));
     let help = rclone.args(["serve", "s3", "--help"]).output();
-    if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
-        return skip("rclone 1.65 or later");
+    let can_serve =
+        help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key"));
+    if !can_serve {
+        skip("rclone 1.65 or later");
     }
-    run_script("s3");
+    can_serve
+}
+
+#[test]
+fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
+    if Need::Python.is_met() && has_s3_server() {
+        run_script("s3");
+    }
 }
 
 #[test]
@@ -156,4 +162,16 @@ fn watermarks_ignore_a_limit_on_the_root_directory() {
     let space = outrider_api::Volume::open(&at).unwrap().space().unwrap();
     assert_eq!(space.bytes, 128 << 20);
     assert!(space.bytes_free > 1 << 20);
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow; cargo xtask nightly runs it"]
+    fn tutorial_shows_its_output() {
+        if Need::Python.is_met() && has_s3_server() {
+            run_script("tutorial");
+        }
+    }
 }
