@@ -1,7 +1,7 @@
 """The manual's backup and recovery of a volume with an archiver. The setup is that of archive.py.
 
 pages   runs the commands of docs/protect/backup.md, docs/recover/repair.md and
-        docs/archive/restore.md; needs rsync
+        docs/archive/after-repair.md; needs rsync
 """
 
 import json
@@ -25,6 +25,7 @@ BLOCK, FILES, KEY = 4096, 10, struct.Struct(">BQBQQB")
 # The files in "stale" are rewritten after the backup, and then released. Those in "online" are
 # only rewritten. The archive lacks those in "uncopied".
 FOLDERS = ["offline", "stale", "online", "uncopied"]
+GUIDE = "archive/after-repair.md"
 
 
 class Operator:
@@ -156,14 +157,14 @@ def corrupt_and_repair(operator):
 
 def restore(operator, files, wanted):
     site, data = operator.site, operator.mount.at
-    operator.follow("archive/restore.md", "1. Adopt the archive", 0, 0, 0, 0, (0, 1), 0, (0, 3))
+    operator.follow(GUIDE, "1. Adopt the archive", 0, 0, 0, 0, (0, 1), 0, (0, 3))
 
     def missing():
         return [data / name for name in wanted if not (data / name).exists()]
 
     assert {path.parent.name for path in missing()} == set(FOLDERS), missing()
-    operator.follow("archive/restore.md", "2. Move files into place", 0)
-    operator.follow("archive/restore.md", "3. Restore the other listed paths", 0)
+    operator.follow(GUIDE, "2. Move files into place", 0)
+    operator.follow(GUIDE, "3. Restore the other listed paths", 0)
     changed = [it["paths"][0][1:] for it in files if it["outcome"] == "changed"]
     # Which files a lost block only changes depends on the commits, so one is changed here.
     os.chown(data / "online/file 0", 0, 0)
@@ -173,16 +174,16 @@ def restore(operator, files, wanted):
             (data / name).unlink()
         elif (data / name).is_file() and name != ".outrider-archive":
             operator.names["FILE"] = name
-            operator.follow("archive/restore.md", "3. Restore the other listed paths", 0, block=1)
+            operator.follow(GUIDE, "3. Restore the other listed paths", 0, block=1)
 
     uncopied = missing()
     assert {path.parent.name for path in uncopied} == {"uncopied"}, uncopied
-    operator.follow("archive/restore.md", "4. Add what only the backup has", 0)
+    operator.follow(GUIDE, "4. Add what only the backup has", 0)
     run("diff", "-r", data / "uncopied", site.dir / "backup/uncopied")
     # That leaves some files from tar, and the others to rsync.
     for path in uncopied[::2]:
         path.unlink()
-    operator.follow("archive/restore.md", "4. Add what only the backup has", 23, block=1)
+    operator.follow(GUIDE, "4. Add what only the backup has", 23, block=1)
 
     for bad in site.archive("verify", "--json", data, site.target, codes=(0, 3))["bad"]:
         if not bad["path"].startswith("lost+found/"):
@@ -191,7 +192,7 @@ def restore(operator, files, wanted):
         older.unlink()
     for name in ("lost", "lost+found"):
         shutil.rmtree(data / name)
-    operator.follow("archive/restore.md", "5. Clean up", 0, 0)
+    operator.follow(GUIDE, "5. Clean up", 0, 0)
 
 
 def pages():

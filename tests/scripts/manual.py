@@ -9,18 +9,20 @@ has what a page's text says has happened before one of its sessions.
 
 import contextlib
 import os
+import shutil
 import sys
 import tempfile
 from pathlib import Path
 from typing import Callable, NamedTuple
 
 import sessions
-from hosts import until
+from hosts import OUTRIDER, until
 from sites import Site, sites
 
 ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.0.2"}
 DISK_MIB, BLOCK = 1024, 4096
-RUN_ELSEWHERE = {"protect/replicas.md", "archive/README.md", "kubernetes/README.md"}
+RUN_ELSEWHERE = {"protect/replicas.md", "archive/README.md", "kubernetes/README.md",
+                 "kubernetes/claims.md", "kubernetes/snapshots.md"}
 # With a longer lease, a busy machine does not change the leader that the pages show.
 LEASE = "--lease-ms 3000"
 MARKER = "this block will be corrupted"
@@ -46,6 +48,16 @@ for number in range(30):
     print(number, file=open(f"report{{number}}", "w"))
     note = b"{MARKER}" if number == 12 else b""
     os.setxattr(f"report{{number}}", "user.note", note.ljust(1200))'"""
+
+RESULTS = """cd /data; mkdir -p results/{inputs,run6,run7}
+for file in inputs/mesh run6/field run7/field; do head -c 24M /dev/urandom > results/$file; done"""
+ARCHIVE = """mkdir -p /etc/outrider-archive /srv/archive
+printf 'MOUNT=/data\\nTARGET=/srv/archive\\n' > /etc/outrider-archive/data.conf"""
+THESIS = """mkdir /data/alice
+for text in 'A first draft.' 'The final text, with all its chapters.'; do
+    echo "$text" > /data/alice/thesis; outrider archive sync /data
+done
+rm /data/alice/thesis; outrider archive sync /data"""
 
 
 class Hosts(NamedTuple):
@@ -144,9 +156,36 @@ def retire_servers(hosts: Hosts) -> None:
     hosts.one.sh("umount /data; systemctl stop outrider-server@0")
 
 
+def install_archiver(hosts: Hosts) -> None:
+    """A running volume with some files, and hosts whose agents are configured but do not run."""
+    installed(files=RESULTS)(hosts)
+    for host in hosts.one, hosts.two:
+        shutil.copy(f"{shutil.which(OUTRIDER)}-archive", host.path("/usr/bin"))
+        host.sh(ARCHIVE)
+
+
+def archived(script: str = "true") -> Scene:
+    """A volume whose agent has copied all files, after which this script has run."""
+    def scene(hosts: Hosts) -> None:
+        install_archiver(hosts)
+        hosts.one.sh("systemctl start outrider-archive@data; outrider archive sync /data")
+        hosts.one.sh(script)
+    return scene
+
+
+def replace_archived_volume(hosts: Hosts) -> None:
+    """Only the archive is left, and a new volume runs."""
+    hosts.one.sh("outrider archive sync /data; systemctl stop outrider-archive@data")
+    stop(hosts)
+    installed("-f")(hosts)
+
+
 # For each page, the scene before each session that has one. Sessions count from 0.
 SCENES: dict[str, dict[int, Scene]] = {
     "start.md": {},
+    "archive/recall.md": {0: archived()},
+    "archive/restore.md": {0: archived(THESIS), 2: replace_archived_volume},
+    "archive/setup.md": {0: install_archiver},
     "concepts/questions.md": {0: on_one("outrider mkfs -L data /dev/sdb")},
     "deploy/doctor.md": {0: installed()},
     "deploy/install.md": {2: await_leader, 3: mount_both},

@@ -27,7 +27,7 @@ VARYING = re.compile(
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{8,}\b"
     r"|\d{4}-\d\d-\d\d([T -]\d\d(:\d\d)*(\.\d+)?( UTC|Z)?)?"
     r"|\b\d+m \d+s\b|\b(?!0 B\b)\d+(\.\d+)? ?(%|([KMGT]iB|bytes|B|[KMG]|us|ms|s|m|min|h|days?)\b)"
-    r"|\b\d{3,}\b|\d+ inodes?, \d+ items? in .*|run \d+|\d+ catalogs|/dev/loop\d+"
+    r"|\b\d{3,}\b|\d+ inodes?, \d+ items? in .*|(run|process) \d+|\d+ catalogs|/dev/loop\d+"
 )
 # These commands are repeated. What they report can follow the command before them by some seconds,
 # and a busy machine can refuse a reload.
@@ -45,7 +45,7 @@ IS_BLESSING = "OUTRIDER_BLESS" in os.environ
 # These lines depend on the machine, on the moment, or on whether the shell is interactive.
 LOCAL = re.compile(r"^bash: line \d+: +\d+ (Killed|Terminated)|cannot notice that it was paused"
                    r"|sync -f and syncfs do not wait|cannot drop the cached pages of .*/disk:"
-                   r"|journal entries are not replayed yet")
+                   r"|journal entries are not replayed yet|^outrider-archive: waiting: ")
 END = "the command has exited with"
 
 

@@ -1,4 +1,4 @@
-"""The user's page: each block runs as typed, has its effect, and prints what the page shows."""
+"""The user's pages: each block runs as typed, has its effect, and prints what its page shows."""
 
 import re
 import tempfile
@@ -6,34 +6,71 @@ from pathlib import Path
 
 from commands import ROOT, expect, expect_equal, run, wait
 from disk import DEVICE
-from pods import MOUNT, STATE, Pod, create_pod, pod_spec
+from pods import MOUNT, STATE, Pod, create_claim, create_pod, pod_spec, volume_of
 from release import Release
 
-PAGE = "kubernetes/README.md"
 BLOCK = re.compile(r"```(sh|console)\n(.*?)```", re.DOTALL)
 
 
-def read_blocks() -> dict[str, list[tuple[str, str]]]:
-    """The blocks below each heading, each after its language."""
-    sections = (ROOT / "docs" / PAGE).read_text().split("\n## ")
-    return {it.split("\n")[0]: BLOCK.findall(it) for it in sections}
+class Page:
+    """A page in docs/kubernetes, and the blocks below each heading that have not run yet."""
+
+    def __init__(self, name: str, release: Release) -> None:
+        self.path = f"kubernetes/{name}"
+        sections = (ROOT / "docs" / self.path).read_text().split("\n## ")
+        self.blocks = {it.split("\n")[0]: BLOCK.findall(it) for it in sections}
+        # The shell functions that its blocks use.
+        self.functions = ""
+        image, new_image = release.images
+        self.env = ["env", f"DISK={DEVICE}", f"IMAGE={image}", f"NEW_IMAGE={new_image}"]
+        self.directory = Path(tempfile.mkdtemp(dir=release.cluster.state))
+        (self.directory / "hosted").symlink_to(ROOT / "hosted")
+
+    def follow(self, heading: str, count: int = 1) -> None:
+        """Runs the next blocks below this heading."""
+        for _ in range(count):
+            language, block = self.blocks[heading].pop(0)
+            if language == "sh":
+                script = self.functions + block
+                run(*self.env, "bash", "-euo", "pipefail", "-c", script, cwd=self.directory)
+            else:
+                run("python3", "-B", ROOT / "tests/scripts/sessions.py", self.path, stdin=block)
+
+    def expect_followed(self) -> None:
+        """All its blocks have run."""
+        left = [heading for heading, blocks in self.blocks.items() if blocks]
+        expect_equal(f"sections of {self.path} that did not run", left, [])
+
+
+def check_clone_and_adoption(release: Release) -> None:
+    """Clones the claim `data`, and gets the clone back after its objects are gone."""
+    snapshots = Page("snapshots.md", release)
+    snapshots.follow("Turn them on")
+    release.wait_ready()
+    snapshots.follow("Clone a claim", 2)
+
+    volume = f"pv/{volume_of('copy')}"
+    run("kubectl", "patch", volume, "-p", '{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}')
+    run("kubectl", "delete", "pvc/copy", volume)
+    claims = Page("claims.md", release)
+    [(_, claims.functions)] = claims.blocks.pop("# Kubernetes claims")
+    claims.follow("Retained claims", 2)
+    create_claim("copy", "2Gi")
+    reader = create_pod("adopter", pod_spec("copy", "n2"))
+    expect_equal("the adopted clone's file", reader.sh("cat /data/greeting"), "hello")
+    reader.delete()
+    run("kubectl", "delete", "pvc/copy", f"pv/{volume_of('copy')}")
+
+    # These sections need the CRDs of VolumeSnapshots, and a volume from an earlier release.
+    del snapshots.blocks["Space"], claims.blocks["Attributes and hard links"]
+    snapshots.expect_followed()
+    claims.expect_followed()
 
 
 def check(release: Release) -> None:
     release.discard()
-    blocks, node, first = read_blocks(), release.cluster.nodes[0], Pod("first")
-    image, new_image = release.images
-    directory = Path(tempfile.mkdtemp(dir=release.cluster.state))
-    (directory / "hosted").symlink_to(ROOT / "hosted")
-
-    def follow(heading: str, count: int = 1) -> None:
-        env = ["env", f"DISK={DEVICE}", f"IMAGE={image}", f"NEW_IMAGE={new_image}"]
-        for _ in range(count):
-            language, block = blocks[heading].pop(0)
-            if language == "sh":
-                run(*env, "bash", "-euo", "pipefail", "-c", block, cwd=directory)
-            else:
-                run("python3", "-B", ROOT / "tests/scripts/sessions.py", PAGE, stdin=block)
+    page, node, first = Page("README.md", release), release.cluster.nodes[0], Pod("first")
+    follow, (_, new_image) = page.follow, release.images
 
     follow("Install", 2)
     follow("The first claim", 2)
@@ -61,7 +98,10 @@ def check(release: Release) -> None:
     create_pod("first", pod_spec("data", None))
     expect_equal("the file after tune", first.sh("cat /data/greeting"), "hello")
 
+    check_clone_and_adoption(release)
+
     follow("Uninstall")
     expect(not release.is_installed(), "the release remains")
-    expect_equal("sections that were not followed", [it for it in blocks if blocks[it]], [])
-    release.uninstall()
+    page.expect_followed()
+    # The volume has features that earlier releases refuse.
+    release.discard()

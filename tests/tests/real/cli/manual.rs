@@ -22,6 +22,11 @@ fn tutorial_shows_its_output() {
 }
 
 #[test]
+fn pages_in_archive_show_their_output() {
+    run("archive");
+}
+
+#[test]
 fn pages_in_concepts_show_their_output() {
     run("concepts");
 }
