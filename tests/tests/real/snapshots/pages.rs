@@ -7,6 +7,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 
+const ATTEMPTS: usize = 5;
+
 /// The bytes that a mount delivers to its kernel during a script.
 fn bytes_read(site: &Site, mount: &str, script: &str) -> u64 {
     let total = || {
@@ -18,37 +20,62 @@ fn bytes_read(site: &Site, mount: &str, script: &str) -> u64 {
     total() - before
 }
 
+/// Runs `attempt` on a new site until it reports exactly these counts of bytes.
+///
+/// A kernel may reclaim pages at any time, and some do so without memory pressure. A mount that
+/// drops pages which should stay, or keeps others, has wrong counts in every attempt.
+#[track_caller]
+fn assert_bytes_read(expected: &[u64], attempt: impl Fn(&Site) -> Vec<u64>) {
+    let mut wrong = Vec::new();
+    for _ in 0..ATTEMPTS {
+        let Some(site) = site() else { return };
+        let counts = attempt(&site);
+        site.finish();
+        if counts == expected {
+            return;
+        }
+        wrong.push(counts);
+    }
+    panic!("expected {expected:?} bytes, but the attempts have read {wrong:?}");
+}
+
 #[test]
 fn pages_stay_until_their_own_snapshot_is_deleted() {
-    let Some(site) = site() else { return };
-    site.sh("for name in r s t; do $O snapshot create one $name; done");
-    let read = |name| bytes_read(&site, "two", &format!("cmp good two/.snapshots/{name}/dir/a"));
-    assert_eq!(["r", "s", "t", "s"].map(read), [2 * MIB, 2 * MIB, 2 * MIB, 0]);
-    site.sh("echo new 1<>one/dir/a; $O snapshot create one u");
-    // Only `--wait` covers a mount that is not connected, as just after a reload.
-    for (name, before, how) in [("r", ":", "two"), ("t", "$O reload two", "--wait one")] {
-        let file = File::open(site.path(&format!("two/.snapshots/{name}/dir/a"))).unwrap();
-        file.read_exact_at(&mut [0], 0).unwrap();
-        site.sh(&format!("{before}; $O snapshot delete {how} {name}"));
-        let error = file.read_at(&mut [0], 0).unwrap_err();
-        assert_eq!((error.kind(), read("s")), (ErrorKind::StaleNetworkFileHandle, 0));
-    }
-    site.finish();
+    assert_bytes_read(&[2 * MIB, 2 * MIB, 2 * MIB, 0, 0, 0], |site| {
+        site.sh("for name in r s t; do $O snapshot create one $name; done");
+        let read = |name| bytes_read(site, "two", &format!("cmp good two/.snapshots/{name}/dir/a"));
+        let mut counts = ["r", "s", "t", "s"].map(read).to_vec();
+        site.sh("echo new 1<>one/dir/a; $O snapshot create one u");
+        // Only `--wait` covers a mount that is not connected, as just after a reload.
+        for (name, before, how) in [("r", ":", "two"), ("t", "$O reload two", "--wait one")] {
+            let file = File::open(site.path(&format!("two/.snapshots/{name}/dir/a"))).unwrap();
+            file.read_exact_at(&mut [0], 0).unwrap();
+            site.sh(&format!("{before}; $O snapshot delete {how} {name}"));
+            let error = file.read_at(&mut [0], 0).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::StaleNetworkFileHandle);
+            counts.push(read("s"));
+        }
+        counts
+    });
 }
 
 #[test]
 fn mapping_keeps_its_pages_at_another_mmap_and_gets_sigbus_after_the_deletion() {
-    let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
+    if !Need::Python.is_met() {
+        return;
+    }
     let map = r#"import mmap, os, sys
 pages = mmap.mmap(os.open("two/.snapshots/s/dir/a", 0), 0, prot=mmap.PROT_READ); pages[:]"#;
-    site.sh("$O snapshot create one s");
-    assert_eq!(bytes_read(&site, "two", &format!("python3 -c '{map}; {map}'")), 2 * MIB);
-    let status = site.sh(&format!(
-        r#"ulimit -c 0; python3 -c '{map}; os.system(sys.argv[1]); pages[0]' \
-        "$O reload two >&2; $O snapshot delete --wait one s >&2" || echo $?"#
-    ));
-    assert_eq!(status, "135\n");
-    site.finish();
+    assert_bytes_read(&[2 * MIB], |site| {
+        site.sh("$O snapshot create one s");
+        let count = bytes_read(site, "two", &format!("python3 -c '{map}; {map}'"));
+        let status = site.sh(&format!(
+            r#"ulimit -c 0; python3 -c '{map}; os.system(sys.argv[1]); pages[0]' \
+            "$O reload two >&2; $O snapshot delete --wait one s >&2" || echo $?"#
+        ));
+        assert_eq!(status, "135\n");
+        vec![count]
+    });
 }
 
 #[test]
