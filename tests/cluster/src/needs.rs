@@ -34,6 +34,8 @@ pub enum Need {
     Taps,
     /// The program `python3`, also at the path where other users find it.
     Python,
+    /// An rclone that can serve S3, as `$RCLONE` or in the path.
+    S3Server,
 }
 
 impl Need {
@@ -44,7 +46,7 @@ impl Need {
 
     /// What the machine lacks for it, if anything.
     pub fn missing(self) -> Option<&'static str> {
-        static PROBED: [OnceLock<Option<&str>>; 5] = [const { OnceLock::new() }; 5];
+        static PROBED: [OnceLock<Option<&str>>; 6] = [const { OnceLock::new() }; 6];
         *PROBED[self as usize].get_or_init(|| self.probe())
     }
 
@@ -64,6 +66,7 @@ impl Need {
                 .missing()
                 .or_else(|| unless(File::open("/dev/net/tun").is_ok(), "/dev/net/tun")),
             Need::Python => ["python3", "/usr/bin/python3"].into_iter().find(|it| !runs(it)),
+            Need::S3Server => unless(rclone_serves_s3(), "rclone 1.65 or later"),
         }
     }
 }
@@ -81,6 +84,12 @@ pub fn skip(missing: &str) {
 
 fn runs(program: &str) -> bool {
     Command::new(program).arg("--version").output().is_ok_and(|it| it.status.success())
+}
+
+fn rclone_serves_s3() -> bool {
+    let mut rclone = Command::new(std::env::var_os("RCLONE").unwrap_or("rclone".into()));
+    let help = rclone.args(["serve", "s3", "--help"]).output();
+    help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key"))
 }
 
 /// Whether a file system of this type can be mounted, and then passes `check`.

@@ -59,21 +59,9 @@ fn odd_tree_is_rebuilt_from_a_directory_and_bad_objects_are_named() {
     run_script("directory");
 }
 
-/// Whether rclone can be an S3 server. If not, the test is skipped.
-fn has_s3_server() -> bool {
-    let mut rclone = Command::new(std::env::var_os("RCLONE").unwrap_or("rclone".into()));
-    let help = rclone.args(["serve", "s3", "--help"]).output();
-    let can_serve =
-        help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key"));
-    if !can_serve {
-        skip("rclone 1.65 or later");
-    }
-    can_serve
-}
-
 #[test]
 fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
-    if Need::Python.is_met() && has_s3_server() {
+    if Need::Python.is_met() && Need::S3Server.is_met() {
         run_script("s3");
     }
 }
@@ -170,7 +158,7 @@ mod nightly {
     #[test]
     #[ignore = "slow; cargo xtask nightly runs it"]
     fn tutorial_shows_its_output() {
-        if Need::Python.is_met() && has_s3_server() {
+        if Need::Python.is_met() && Need::S3Server.is_met() {
             run_script("tutorial");
         }
     }
