@@ -20,7 +20,6 @@ use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::records::{BlockKey, Length, LengthKey, extent};
 use crate::format::root::RootBlock;
-use core::convert::Infallible;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// Node kind of the tree by address.
@@ -321,7 +320,7 @@ impl FreeSpace {
     pub fn apply(&mut self, change: &Replacement, update: &mut Reservation, cache: &mut Cache<'_>) {
         let Ok(()) = self.walk(change, |tree, key, edit| {
             tree.edit(key, edit, update, cache);
-            Ok::<(), Infallible>(())
+            Ok::<(), !>(())
         });
         self.free_blocks = change.free_blocks;
         self.long.blocks = (self.long.blocks + self.long.of(&change.new))

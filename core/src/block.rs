@@ -565,8 +565,8 @@ impl<'m> Cache<'m> {
     }
 
     fn drop_pins(&mut self, pins: &mut Pins<'_>) {
-        for at in 0..pins.len {
-            self.unpin(pins.frames[at]);
+        for &frame in &pins.frames[..pins.len] {
+            self.unpin(frame);
         }
         (pins.len, pins.cursor) = (0, 0);
     }

@@ -102,7 +102,7 @@ impl Rng {
     pub fn span(&mut self, min: Duration, max: Duration) -> Duration {
         let (min, max) = (min.as_nanos() as u64, max.as_nanos() as u64);
         assert!(min <= max, "min must not exceed max");
-        let bits = |nanos: u64| u64::from(64 - nanos.leading_zeros());
+        let bits = |nanos: u64| u64::from(nanos.bit_width());
         let width = self.within(bits(min)..=bits(max));
         let top = if width == 0 { 0 } else { u64::MAX >> (64 - width) };
         Duration::from_nanos(self.within(top / 2..=top).clamp(min, max))

@@ -322,7 +322,7 @@ fn doc_comment(source: &str, start: &str) -> String {
 
 /// Joins the lines of a comment, and replaces each of rustdoc's links with its text.
 fn markdown<'a>(lines: impl Iterator<Item = &'a str>) -> String {
-    let lines: Vec<&str> = lines.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
+    let lines: Vec<&str> = lines.map(|line| line.trim_prefix(' ')).collect();
     let comment = lines.join("\n");
     let (mut text, mut rest) = (String::new(), comment.as_str());
     while let Some((before, link)) = rest.split_once('[') {

@@ -34,7 +34,7 @@ fn parse(text: &str, unit_ms: u64, units: &str) -> Result<u32, String> {
 }
 
 fn with_unit(text: &str) -> Option<Duration> {
-    let text = text.strip_prefix('+').unwrap_or(text);
+    let text = text.trim_prefix('+');
     let digits = text.trim_start_matches('0').bytes().filter(u8::is_ascii_digit).count();
     // `5M` would be months, but is more likely meant as minutes or as a size.
     // And `1 0s` would be ten seconds.

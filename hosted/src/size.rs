@@ -75,7 +75,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
 
 /// Parses a size for each second, with or without `/s`, that is at least `least` bytes.
 pub fn parse_rate(text: &str, least: u64) -> Result<NonZeroU64, String> {
-    let bytes = parse(text.strip_suffix("/s").unwrap_or(text))?;
+    let bytes = parse(text.trim_suffix("/s"))?;
     let rate = NonZeroU64::new(bytes).filter(|rate| rate.get() >= least);
     rate.ok_or_else(|| format!("the minimum is {} per second", show(least)))
 }

@@ -129,7 +129,7 @@ fn audit_segments(elf: &ElfFile64<'_, Endianness>) -> Result<Report, String> {
     let loaded = elf.elf_program_headers().iter().filter(|h| h.p_type(endian) == PT_LOAD);
     for header in loaded {
         let (addr, flags) = (header.p_vaddr(endian), header.p_flags(endian));
-        if flags & (PF_W | PF_X) == PF_W | PF_X {
+        if flags.contains(PF_W | PF_X) {
             return Err(format!("the segment at {addr:#x} is both writable and executable"));
         }
         if addr % PAGE_BYTES != 0 || addr < end {
@@ -138,7 +138,7 @@ fn audit_segments(elf: &ElfFile64<'_, Endianness>) -> Result<Report, String> {
         end = addr + header.p_memsz(endian);
         report.file += header.p_filesz(endian);
         report.memory += header.p_memsz(endian);
-        if flags & PF_X != 0 {
+        if flags.contains(PF_X) {
             report.text += header.p_filesz(endian);
         }
     }

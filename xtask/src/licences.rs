@@ -81,7 +81,8 @@ fn declared_licence(manifest: &Value) -> Option<String> {
 fn libraries(workspace: &Path, package: &str) -> Result<BTreeSet<String>, Failure> {
     let mut tree = cargo();
     tree.args(["tree", "--package", package, "--edges", "normal,no-proc-macro"]);
-    tree.args(["--prefix", "none", "--no-dedupe", "--format", "{p}"]);
+    // Some of the image's libraries come with its feature.
+    tree.args(["--prefix", "none", "--no-dedupe", "--format", "{p}", "--all-features"]);
     tree.arg("--manifest-path").arg(workspace);
     let tree = output("cargo tree", &mut tree)?;
     // Workspace members are listed with their paths.
@@ -95,7 +96,7 @@ fn manifests(workspace: &Path) -> Result<BTreeMap<String, Value>, Failure> {
     // The dependencies for other platforms have not been downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     metadata.args(["metadata", "--format-version", "1", "--filter-platform", &platform]);
-    metadata.arg("--manifest-path").arg(workspace);
+    metadata.arg("--all-features").arg("--manifest-path").arg(workspace);
     let metadata = output("cargo metadata", &mut metadata)?;
     let wrong = || Failure::new("unexpected output from cargo metadata");
     let metadata: Value = serde_json::from_str(&metadata).map_err(|_| wrong())?;

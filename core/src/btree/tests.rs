@@ -12,6 +12,7 @@ use crate::format::btree::{
     BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, NODE_BYTES, Node, TreeRoot, VALUE_BYTES_MAX, parse,
 };
 use crate::rng::Rng;
+use core::assert_matches;
 use core::ops::Bound;
 use outrider_hal::{Block, BlockNo};
 use proptest::prelude::*;
@@ -348,7 +349,7 @@ fn random_run(seed: u64, ops: u64) -> Counts {
         }
         rig.turn();
         if let Some((name, result)) = rig.finished.pop_front() {
-            assert!(matches!(result, Ok(()) | Err(Error::NoSpace)), "{name}: {result:?}");
+            assert_matches!(result, Ok(()) | Err(Error::NoSpace), "{name}: {result:?}");
         }
         if rng.one_in(6000) {
             let counts = rig.counts;

@@ -74,7 +74,7 @@ pub struct Acl {
 }
 
 /// Decodes an entry's tag and permission bits.
-fn entry(bytes: &[u8]) -> (u16, u16) {
+fn entry(bytes: &[u8; ENTRY_BYTES]) -> (u16, u16) {
     let word = |at| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     (word(0), word(2))
 }
@@ -98,7 +98,7 @@ impl Acl {
             return Err(AclError::TooLong);
         }
         let (mut seen, mut last) = (0, 0);
-        for (tag, may) in entries.chunks_exact(ENTRY_BYTES).map(entry) {
+        for (tag, may) in entries.as_chunks::<ENTRY_BYTES>().0.iter().map(entry) {
             if !tag.is_power_of_two() || tag > OTHERS || !follows(last, tag) || may > 7 {
                 return Err(AclError::Malformed);
             }
@@ -120,7 +120,7 @@ impl Acl {
     }
 
     fn entries(&self) -> impl Iterator<Item = (u16, u16)> {
-        self.bytes()[VERSION.len()..].chunks_exact(ENTRY_BYTES).map(entry)
+        self.bytes()[VERSION.len()..].as_chunks::<ENTRY_BYTES>().0.iter().map(entry)
     }
 
     /// Whether the list grants all permissions in `want` to a user that does not own the inode, by
@@ -137,7 +137,7 @@ impl Acl {
             |class| self.entries().find(|(tag, _)| *tag == class).map(|(_, may)| covers(may));
         let masked = |may| covers(may) && class(MASK) != Some(false);
         let entries = || {
-            self.bytes()[VERSION.len()..].chunks_exact(ENTRY_BYTES).map(|bytes| {
+            self.bytes()[VERSION.len()..].as_chunks::<ENTRY_BYTES>().0.iter().map(|bytes| {
                 (entry(bytes), u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]))
             })
         };
@@ -198,7 +198,7 @@ impl Acl {
 
     fn change(&mut self, new: impl Fn(u16, u16) -> u16, permissions: u16) {
         let mask = self.has_mask();
-        for bytes in self.bytes[VERSION.len()..self.len].chunks_exact_mut(ENTRY_BYTES) {
+        for bytes in self.bytes[VERSION.len()..self.len].as_chunks_mut::<ENTRY_BYTES>().0 {
             let (tag, may) = entry(bytes);
             if let Some(by) = shift(tag, mask) {
                 bytes[2..4].copy_from_slice(&new(may, permissions >> by & 7).to_le_bytes());

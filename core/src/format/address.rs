@@ -29,7 +29,7 @@ impl HostName {
             let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
             (1..64).contains(&label.len()) && label.bytes().all(is_allowed)
         };
-        let mut labels = name.strip_suffix('.').unwrap_or(name).split('.');
+        let mut labels = name.trim_suffix('.').split('.');
         let is_number = labels.clone().next_back()?.bytes().all(|byte| byte.is_ascii_digit());
         let mut bytes = [0; HOST_NAME_BYTES_MAX];
         bytes.get_mut(..name.len())?.copy_from_slice(name.as_bytes());

@@ -837,6 +837,13 @@ pub(crate) mod tests {
         verify(&block)
     }
 
+    /// Hosts of different releases compare these. The value was computed with `blake2` 0.10.
+    #[test]
+    fn digest_has_a_fixed_value() {
+        let digest = Super::new(&identity()).unwrap().digest(b"purpose", b"what");
+        assert_eq!(u128::from_be_bytes(digest), 0x3cd116a5201370ba968a45d3341548ca);
+    }
+
     #[test]
     fn sealed_super_block_verifies() {
         let read = verify(&sealed()).unwrap();

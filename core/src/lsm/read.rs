@@ -743,7 +743,7 @@ fn likely_index(run: &Candidate, key: &KeyBytes) -> u16 {
     let (first, last) = (number(&run.range.first), number(&run.range.last));
     let (width, at) = (last - first, number(key).clamp(first, last) - first);
     // Scale down so that multiplying by the block count cannot overflow.
-    let shift = (u128::BITS - width.leading_zeros()).saturating_sub(64);
+    let shift = width.bit_width().saturating_sub(64);
     let blocks = u128::from(run.place.item_blocks());
     let block = (at >> shift) * blocks / ((width >> shift) + 1);
     block as u16 / INDEX_KEYS as u16

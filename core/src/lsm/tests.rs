@@ -649,9 +649,9 @@ fn list_runs(fixture: &mut Fixture) -> Vec<Run> {
     for pair in runs.windows(2).filter(|pair| pair[0].level == pair[1].level) {
         assert!(pair[0].level == 0 || pair[0].range().last < pair[1].range().first);
     }
-    for level in 0..LEVELS {
+    for (level, expected) in world.level_runs.iter().enumerate() {
         let count = runs.iter().filter(|run| usize::from(run.level) == level).count();
-        assert_eq!(count as u64, world.level_runs[level]);
+        assert_eq!(count as u64, *expected);
     }
     runs
 }

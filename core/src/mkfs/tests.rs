@@ -13,6 +13,7 @@ use crate::format::super_block::{Identity, Super, Unverified};
 use crate::format::{Block, BlockNo};
 use crate::node::{Action, Event, More, Node};
 use crate::rng::Rng;
+use core::assert_matches;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError};
 use std::boxed::Box;
 use std::collections::BTreeMap;
@@ -141,7 +142,7 @@ fn io_error_aborts_mkfs() {
     for fails_at in 0..steps {
         let mut disk = Disk { fails_at: Some(fails_at), ..Disk::default() };
         let ended = make(&mut disk, &recipe(), 7);
-        assert!(matches!(ended, Err(Error::Io { error: IoError::Device, .. })), "{fails_at}");
+        assert_matches!(ended, Err(Error::Io { error: IoError::Device, .. }), "{fails_at}");
         // Only the very last step, the flush after the super block, leaves a volume if it fails.
         assert_eq!(found(&disk).is_some(), fails_at == steps - 1, "{fails_at}");
     }

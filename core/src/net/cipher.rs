@@ -36,7 +36,7 @@ impl RecordKey {
         mutant!(OneKeyBothWays => let sender = Party::Client);
         let greeting = welcome.mac;
         mutant!(KeysIgnoreGreeting => let greeting = [0; MAC_BYTES]);
-        let mut mac = <Blake2sMac256 as Mac>::new(&cluster.0.into());
+        let mut mac = Blake2sMac256::new(&cluster.0.into());
         mac.update(match sender {
             Party::Client => b"outrider records: client to server: key",
             Party::Server => b"outrider records: server to client: key",

@@ -7,6 +7,7 @@ mod encryption;
 mod greeting;
 mod hostile;
 mod interleavings;
+mod known_answers;
 mod raw;
 mod reach_probes;
 mod rollback;

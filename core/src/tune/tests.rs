@@ -15,6 +15,7 @@ use crate::format::{Block, CommitNo, Term};
 use crate::mutant::{Mutant, activate};
 use crate::node::{Action, Event, Node};
 use crate::quorum::ManualFence;
+use core::assert_matches;
 use core::net::Ipv6Addr;
 use outrider_hal::{BlockOp, Completion, Endpoint, Instant, IoError};
 use std::collections::BTreeMap;
@@ -222,7 +223,7 @@ fn io_error_aborts_change() {
             tune.handle(Instant(0), Event::Completed(done));
         }
         assert_eq!(count, failing + 1);
-        assert!(matches!(tune.poll_outcome(), Some(Err(Error::Io { .. }))));
+        assert_matches!(tune.poll_outcome(), Some(Err(Error::Io { .. })));
     }
 }
 

@@ -43,7 +43,7 @@ pub fn open_at(dir: impl AsFd, path: &Path) -> io::Result<File> {
         Ok(!geteuid().is_root() || !is_in_volume(dir)? || is_only_roots(dir, link)?)
     })?;
     match found.end {
-        End::Directory if !path.as_os_str().is_empty() => Ok(found.dir),
+        End::Directory if !path.is_empty() => Ok(found.dir),
         End::Directory | End::Missing => Err(Errno::NOENT.into()),
         End::File(file) if found.rest.iter().count() == 1 && !names_directory(path) => Ok(file),
         End::File(_) => Err(Errno::NOTDIR.into()),

@@ -99,7 +99,7 @@ pub fn try_value(path: &Path, name: &str) -> rustix::io::Result<Vec<u8>> {
     match read(path, name) {
         // A mount in another pid namespace cannot see this process's capabilities. The kernel can.
         Err(Errno::PERM) => {
-            let bare = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
+            let bare = name.trim_prefix(UNCHECKED_XATTR_PREFIX);
             let result = read(path, &format!("{TRUSTED}{bare}"));
             result.map_err(|error| if error == Errno::NODATA { Errno::PERM } else { error })
         }

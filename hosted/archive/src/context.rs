@@ -115,7 +115,7 @@ impl<'a> Context<'a> {
     /// Takes bytes of `room`, if it has that many.
     pub(crate) fn take_room(&self, bytes: u64) -> bool {
         let rest = |room: u64| room.checked_sub(bytes);
-        self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
+        self.room.try_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
     }
 
     /// Has the next catalog take a file, if there is room in it.

@@ -66,7 +66,6 @@ use clap::Parser;
 use std::process::ExitCode;
 
 /// Runs the command that the process's arguments name. A rustls provider must be installed.
-#[must_use]
 pub fn run() -> ExitCode {
     let program = cli::Program::parse();
     // Objects hold the data of all users.

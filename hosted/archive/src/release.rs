@@ -161,7 +161,7 @@ fn release_file(
     // Counted early, so that the other threads do not begin more files than are needed.
     let bytes = stat.online_blocks * BLOCK;
     let count = |freed: u64| (freed < wanted).then_some(freed + bytes);
-    if freed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
+    if freed.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
         return Ok(());
     }
     let result = release_unless_pinned(cx, ino, &stat, mark, record);

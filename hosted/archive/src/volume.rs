@@ -221,8 +221,8 @@ pub(crate) fn path_of(volume: &dyn Volume, mut ino: Ino) -> Option<String> {
     let mut names = Vec::new();
     while ino != ROOT {
         let (parent, name) = volume.links(ino).ok()?.into_iter().next()?;
-        names.push(String::from_utf8_lossy(&name).into_owned());
-        ino = Some(parent).filter(|_| names.len() < DEPTH_MAX)?;
+        names.push(String::from_utf8_lossy_owned(name));
+        ino = (names.len() < DEPTH_MAX).then_some(parent)?;
     }
     names.reverse();
     Some(names.join("/"))

@@ -18,7 +18,6 @@ use rustix::fs::{Mode, fchmod, unlink};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::pin::Pin;
@@ -99,7 +98,7 @@ impl<S: Send + Sync + 'static> Services<S> {
         let router = service_fn(move |request: http::Request<Body>| {
             let reply = methods.get(request.uri().path()).map(|handler| handler(request));
             async {
-                Ok::<_, Infallible>(match reply {
+                Ok::<_, !>(match reply {
                     Some(reply) => reply.await,
                     None => Status::unimplemented("this socket has no such method").into_http(),
                 })

@@ -9,7 +9,6 @@ use rustix::process::{
 };
 use serde::de::DeserializeOwned;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use std::convert::Infallible;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -48,7 +47,7 @@ pub(crate) fn background(arguments: &[&str]) -> Command {
 }
 
 /// The start of such a process.
-pub(crate) fn exec_background(arguments: &[String]) -> Result<Infallible> {
+pub(crate) fn exec_background(arguments: &[String]) -> Result<!> {
     set_parent_process_death_signal(Some(Signal::TERM)).cannot("follow the parent process")?;
     setpriority_process(None, BACKGROUND_NICE).cannot("lower the priority")?;
     Err(outrider(&[])?.args(arguments).exec()).cannot("run outrider")
@@ -70,10 +69,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 fn failure(printed: &[u8], status: ExitStatus) -> Status {
     let printed = String::from_utf8_lossy(printed);
     let printed = printed.trim();
-    Status::internal(format!(
-        "{} ({status})",
-        printed.strip_prefix("outrider: ").unwrap_or(printed)
-    ))
+    Status::internal(format!("{} ({status})", printed.trim_prefix("outrider: ")))
 }
 
 /// Runs a command until it ends. If `check` fails meanwhile, the command is terminated.

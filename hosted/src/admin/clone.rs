@@ -132,7 +132,7 @@ fn clone_file(volume: &Volume, source: &Node, dir: &Node, name: &OsStr) -> Resul
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The mount of an inode, if the source can be cloned there.

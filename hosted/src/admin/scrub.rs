@@ -11,7 +11,7 @@ use outrider_hosted::sys::host::clock_ms;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The options of `outrider scrub` that apply to its passes.
 pub(crate) struct Request {

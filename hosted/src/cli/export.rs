@@ -356,8 +356,7 @@ fn difference(
     if options.is_too_new_for(export) {
         Err(options.refused(OLD_MOUNT))
     } else if export["ino"] != ino.0 {
-        let had_name =
-            file.strip_suffix(" (deleted)").unwrap_or(file) == canonical.to_string_lossy();
+        let had_name = file.trim_suffix(" (deleted)") == canonical.to_string_lossy();
         // An export whose path gives no image may get another.
         let is_unusable = !export["problem"].is_null();
         match had_name || is_unusable || path.is_some_and(|path| export["path"] == path.text()) {

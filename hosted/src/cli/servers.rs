@@ -195,7 +195,7 @@ impl Servers {
 
     fn check_feature(&self) -> Result<(), Failure> {
         let name = self.reader.name();
-        self.volume.has_settings().then_some(()).ok_or_else(|| {
+        self.volume.has_settings().ok_or_else(|| {
             Failure::new(format!(
                 "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
                  0.2 {name}, then repeat the command"

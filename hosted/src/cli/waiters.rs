@@ -101,7 +101,7 @@ fn kind_name(kind: WaitKind) -> &'static str {
 fn parse_errno(text: &str) -> Result<Errno, String> {
     let is_it = |number: &i32| {
         let name = format!("{:?}", nix::errno::Errno::from_raw(*number));
-        text.strip_prefix('-').unwrap_or(text).parse() == Ok(*number) || text == name
+        text.trim_prefix('-').parse() == Ok(*number) || text == name
     };
     let errno = (1..=133).find(is_it).map(Errno::from_raw_os_error);
     errno.filter(|errno| ![Errno::INTR, Errno::NOSYS].contains(errno)).ok_or_else(|| {

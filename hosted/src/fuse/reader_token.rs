@@ -213,7 +213,7 @@ impl ReaderToken {
     pub(super) fn hand_off(&self, device: &OwnedFd) -> bool {
         let take = |places: usize| places.checked_sub(1);
         if matches!(ROLE.get(), Role::Holder | Role::Released)
-            && self.hand_offs_left.fetch_update(SeqCst, SeqCst, take).is_ok()
+            && self.hand_offs_left.try_update(SeqCst, SeqCst, take).is_ok()
         {
             self.release();
             ROLE.set(Role::HandedOff);

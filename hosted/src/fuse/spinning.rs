@@ -53,6 +53,7 @@ impl Spinning {
 #[cfg(test)]
 mod tests {
     use super::{Duration, Instant, Spinning};
+    use std::assert_matches;
 
     /// Microseconds spun and number of sleeps for 1000 requests, each `gap` us after a reply.
     fn wait(spinning: &mut Spinning, gap: u64) -> (u64, u32) {
@@ -71,7 +72,7 @@ mod tests {
     fn spins_only_while_spinning_avoids_sleeps() {
         let mut spinning = Spinning::default();
         assert_eq!(wait(&mut spinning, 20), (20_000, 0));
-        assert!(matches!(wait(&mut spinning, 500), (..1000, 1000)));
-        assert!(matches!(wait(&mut spinning, 20), (_, ..256)));
+        assert_matches!(wait(&mut spinning, 500), (..1000, 1000));
+        assert_matches!(wait(&mut spinning, 20), (_, ..256));
     }
 }

@@ -517,7 +517,7 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
             return self.reply_at_once(id, Err(error));
         }
         let is_watch = matches!(request.op, Op::Query(Query::AwaitWaiters { .. }));
-        self.register(id, request, Some(timer).filter(|_| !is_watch));
+        self.register(id, request, (!is_watch).then_some(timer));
         if is_watch {
             self.repeat_interrupt(id);
         }

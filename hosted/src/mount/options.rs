@@ -300,7 +300,7 @@ fn split(list: &str) -> impl Iterator<Item = &str> {
 
 /// A value without the quotes that protect its commas.
 fn unquoted(value: &str) -> Option<&str> {
-    let label = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value);
+    let label = value.strip_circumfix('"', '"').unwrap_or(value);
     (!label.is_empty() && !label.contains('"')).then_some(label)
 }
 

@@ -194,6 +194,7 @@ pub(super) fn encrypted_offset(dir: &Path) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::{Hazard, hazards_below};
+    use std::assert_matches;
     use std::os::unix::fs::symlink;
     use std::{fs, io};
 
@@ -239,7 +240,7 @@ mod tests {
     #[track_caller]
     fn assert_named(stack: &[&str], start: &str) {
         let found = hazards(stack);
-        assert!(matches!(&found[..], [Hazard::Stateful(it)] if it.starts_with(start)), "{found:?}");
+        assert_matches!(&found[..], [Hazard::Stateful(it)] if it.starts_with(start), "{found:?}");
     }
 
     #[test]
@@ -265,7 +266,7 @@ mod tests {
         ] {
             assert_named(stack, start);
         }
-        assert!(matches!(hazards(&["dm denied", "sda"])[..], [Hazard::Unknown(_)]));
+        assert_matches!(hazards(&["dm denied", "sda"])[..], [Hazard::Unknown(_)]);
     }
 
     #[test]
@@ -278,8 +279,7 @@ mod tests {
             (&["dm crypt", "cas1-1", "sda"], "/dev/cas1-1 is a layer of an unknown driver"),
         ] {
             let found = hazards(stack);
-            assert!(
-                matches!(&found[..], [Hazard::Opaque(why)] if why.starts_with(start)),
+            assert_matches!(&found[..], [Hazard::Opaque(why)] if why.starts_with(start),
                 "{found:?}"
             );
         }
@@ -287,13 +287,13 @@ mod tests {
 
     #[test]
     fn device_that_sysfs_lacks_is_unknown() {
-        assert!(matches!(hazards(&[])[..], [Hazard::Unknown(_)]));
+        assert_matches!(hazards(&[])[..], [Hazard::Unknown(_)]);
     }
 
     #[test]
     fn unreadable_table_hides_no_layer_below_it() {
         let found = hazards(&["dm denied LVM-1", "md raid1 internal", "sda"]);
-        assert!(matches!(found[..], [Hazard::Unknown(_), Hazard::Stateful(_)]), "{found:?}");
+        assert_matches!(found[..], [Hazard::Unknown(_), Hazard::Stateful(_)], "{found:?}");
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
         let luks = "dm denied CRYPT-LUKS2-1-data";
         assert_eq!(hazards(&[luks, "dm denied part1-mpath-36", "dm denied mpath-36", "sda"]), []);
         let with_integrity = hazards(&[luks, "dm denied CRYPT-SUBDEV-1-data_dif", "sda"]);
-        assert!(matches!(with_integrity[..], [Hazard::Unknown(_)]));
+        assert_matches!(with_integrity[..], [Hazard::Unknown(_)]);
     }
 
     #[test]

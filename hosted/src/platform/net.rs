@@ -258,6 +258,7 @@ mod tests {
     use super::{TcpNetwork, allow_connections};
     use embedded_io::{Read, ReadReady, Write, WriteReady};
     use outrider_hal::{Endpoint, NetError, Network, StreamId};
+    use std::assert_matches;
     use std::net::{Ipv4Addr, SocketAddr, TcpListener};
     use std::time::{Duration, Instant};
 
@@ -356,7 +357,7 @@ mod tests {
                 client.stream(id).unwrap().write_ready().err()
             })
         });
-        assert!(matches!(error, Ok(NetError::Closed) | Err(NetError::Closed)));
+        assert_matches!(error, Ok(NetError::Closed) | Err(NetError::Closed));
         let (_server, at) = listening();
         assert_eq!(TcpNetwork::new().unwrap().listen(at), Err(NetError::Unavailable));
     }

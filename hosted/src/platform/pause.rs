@@ -179,6 +179,7 @@ impl HostClock {
 #[cfg(test)]
 mod tests {
     use super::{HostClock, is_physical, pause_since, read_both};
+    use std::assert_matches;
     use std::cell::Cell;
     use std::fs;
     use std::time::Duration;
@@ -246,8 +247,8 @@ mod tests {
         fs::create_dir_all(&card).unwrap();
         fs::write(card.join("clock_name"), "ice\n").unwrap();
         fs::write(class.path().join("ptp0"), "").unwrap();
-        assert!(matches!(found(), Some(HostClock::RealTime(_))));
+        assert_matches!(found(), Some(HostClock::RealTime(_)));
         fs::write(card.join("clock_name"), "KVM virtual PTP\n").unwrap();
-        assert!(matches!(found(), Some(HostClock::Hypervisor(_))));
+        assert_matches!(found(), Some(HostClock::Hypervisor(_)));
     }
 }

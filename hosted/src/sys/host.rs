@@ -241,6 +241,7 @@ mod tests {
     use outrider_core::format::super_block::{ClusterLimits, Identity, Super};
     use outrider_core::quorum::{Exclusion, ManualFence};
     use outrider_hal::Endpoint;
+    use std::assert_matches;
     use std::net::Ipv4Addr;
 
     fn volume(fsid: u64) -> Super {
@@ -312,14 +313,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let lock = |slot| lock_in_file(file.path(), slot).unwrap();
         let FileLock::Held(held) = lock(one) else { panic!("not a local file system") };
-        assert!(matches!(lock(one), FileLock::InUse));
-        assert!(matches!(lock(other), FileLock::Held(_)));
+        assert_matches!(lock(one), FileLock::InUse);
+        assert_matches!(lock(other), FileLock::Held(_));
         let passed_on = held.try_clone().unwrap();
         drop(held);
-        assert!(matches!(lock(one), FileLock::InUse));
+        assert_matches!(lock(one), FileLock::InUse);
         drop(passed_on);
-        assert!(matches!(lock(one), FileLock::Held(_)));
+        assert_matches!(lock(one), FileLock::Held(_));
         let device = lock_in_file(std::path::Path::new("/dev/null"), one).unwrap();
-        assert!(matches!(device, FileLock::Unproven));
+        assert_matches!(device, FileLock::Unproven);
     }
 }

@@ -155,7 +155,7 @@ impl Process {
         // These files report size 0, so `fs::read` would begin with tiny reads.
         let mut bytes = Vec::with_capacity(READ_BYTES);
         fs::File::open(self.0.join(file))?.take(u64::MAX).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     }
 
     /// Its credentials and signal masks.

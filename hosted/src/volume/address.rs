@@ -38,7 +38,7 @@ impl GivenAddress {
     pub(crate) fn from_text(text: &str) -> Result<GivenAddress, &'static str> {
         let separator = if text.contains(',') { ',' } else { ':' };
         let (host, port) = text.rsplit_once(separator).ok_or("PORT is missing")?;
-        match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        match host.strip_circumfix('[', ']') {
             None if separator == ':' && host.contains(':') => Err("an IPv6 address needs brackets"),
             bare => GivenAddress::from_parts(bare.unwrap_or(host), port),
         }

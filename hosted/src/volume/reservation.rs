@@ -177,18 +177,19 @@ mod tests {
     use crate::volume::mkfs::{Config, create};
     use outrider_core::format::super_block::ClusterLimits;
     use outrider_hal::Endpoint;
+    use std::assert_matches;
     use std::net::{Ipv4Addr, SocketAddr};
 
     #[test]
     fn volume_that_is_larger_than_the_device_is_not_absent() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert!(matches!(volume_if_any(file.path()), Ok(None)));
+        assert_matches!(volume_if_any(file.path()), Ok(None));
         let mut voters = [None; 7];
         voters[0] = Some(Endpoint::from(SocketAddr::from((Ipv4Addr::LOCALHOST, 1))));
         let (limits, label, size) = (ClusterLimits::standard(), [0; 64], Some(128 << 20));
         let config = Config { voters, limits, label, uuid: None, size, force: 0, features: 0 };
         create(file.path(), &config).unwrap();
-        assert!(matches!(volume_if_any(file.path()), Ok(Some(_))));
+        assert_matches!(volume_if_any(file.path()), Ok(Some(_)));
         file.as_file().set_len(64 << 20).unwrap();
         assert!(volume_if_any(file.path()).is_err());
     }

@@ -40,7 +40,8 @@ pub fn build(name: &str) -> PathBuf {
         return path;
     }
     let test = std::env::current_exe().unwrap();
-    let target = test.parent().and_then(Path::parent).unwrap();
+    // Cargo puts a test in PROFILE/build/PACKAGE/HASH/out.
+    let target = test.ancestors().nth(5).unwrap();
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--quiet", "--bin", name]);
     cargo.arg("--target-dir").arg(target.parent().unwrap());

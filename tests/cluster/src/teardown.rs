@@ -33,7 +33,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// The time limit of a test. Like that of a whole program, `OUTRIDER_TRIALS` multiplies it.
-const TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
+const TIME_LIMIT: Duration = Duration::from_mins(15);
 /// The number of lines that a test keeps from the standard error of its processes.
 const LINES_MAX: usize = 40;
 /// A failed test that has not ended after this long ends the whole program.

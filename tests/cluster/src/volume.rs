@@ -7,6 +7,7 @@ use crate::needs::Need;
 use crate::{Failure, output};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use std::assert_matches;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -308,7 +309,7 @@ impl Volume {
         let at = self.dir().join(name);
         // stat(2) fails on a dead mount, so `create_dir_all` cannot tell that it is a directory.
         let made = fs::create_dir_all(&at).map_err(|error| error.kind());
-        assert!(matches!(made, Ok(()) | Err(std::io::ErrorKind::AlreadyExists)), "{made:?}");
+        assert_matches!(made, Ok(()) | Err(std::io::ErrorKind::AlreadyExists), "{made:?}");
         at
     }
 

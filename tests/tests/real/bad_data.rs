@@ -1,7 +1,6 @@
 //! The volume's list of files with corrupt or unreadable data.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::checksums::{Site, corrupt, locate};
 use crate::cli::json::compare;

@@ -1,7 +1,6 @@
 //! Checksums of file data, on a device that the tests corrupt.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::cli::json::compare;
 use crate::cli::offline_data::{assert_fails, sh};

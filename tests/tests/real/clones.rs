@@ -1,7 +1,6 @@
 //! Clones of files: the command, copies that clone, and clones together with other features.
 //!
 //! Needs root and /dev/fuse. Exports and rejoins have their cases with their other tests.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::checksums::{Site, corrupt, locate};
 use crate::cli::closed::close;

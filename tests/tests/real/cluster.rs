@@ -1,7 +1,6 @@
 //! Clusters of real processes: killed and paused servers and mounts, and a full volume.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::until;
 use crate::volume::Volume;

@@ -4,7 +4,6 @@
 //! The rows in `nightly` wait for half a minute or more, so only `cargo xtask nightly` runs them.
 //!
 //! Needs root and /dev/fuse. Some rows need faketime, and the alerts need `$PROMTOOL` or promtool.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod alerts;
 mod clients;

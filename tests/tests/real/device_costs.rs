@@ -4,7 +4,6 @@
 //! not turn independent writes into a chain.
 //!
 //! Needs root, /dev/fuse and loop devices.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::cli::offline_data::sh;
 use crate::needs::Need;

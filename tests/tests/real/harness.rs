@@ -2,7 +2,6 @@
 //! server from starting, and other programs cannot keep a test's mounts.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
 use crate::process::{Process, program, until};

@@ -1,7 +1,6 @@
 //! The commands for replicas. The engine's rules have their tests with the simulated volumes.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod history;
 

@@ -1,7 +1,6 @@
 //! Snapshots of a volume: the commands, and the space that they report.
 //!
 //! Needs root and /dev/fuse. Exports and rejoins have their cases with their other tests.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
 mod archiver;

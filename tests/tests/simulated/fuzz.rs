@@ -176,7 +176,7 @@ fn fuzz_bytes(target: &str, count: u64, seeds: &[Vec<u8>], mut run: impl FnMut(&
 fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> =
         text.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
-    digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect()
+    digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect()
 }
 
 /// The golden vectors of the wire: a name, then lines of bytes.

@@ -124,7 +124,7 @@ fn tree<'t>(text: &'t str, from: &[&'t str], named: &mut Vec<Module<'t>>) -> &'t
                 group = tree(group, &at, named).trim_start();
                 match group.strip_prefix(',') {
                     Some(rest) => group = rest.trim_start(),
-                    None => return group.strip_prefix('}').unwrap_or(group),
+                    None => return group.trim_prefix('}'),
                 }
                 if let Some(rest) = group.strip_prefix('}') {
                     return rest;

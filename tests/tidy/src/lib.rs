@@ -224,7 +224,7 @@ pub fn check_workspace(root: &Path) -> io::Result<Vec<Finding>> {
                     dirs.push(path);
                 }
             } else if [".rs", ".toml", ".md", ".py", ".sh"].iter().any(|end| name.ends_with(end)) {
-                let text = String::from_utf8_lossy(&fs::read(entry.path())?).into_owned();
+                let text = String::from_utf8_lossy_owned(fs::read(entry.path())?);
                 findings.extend(check_file(&path, &text));
                 kind_uses.read(&path, &text);
                 products.extend(product_code(&path, &text).map(|code| (path, code)));
@@ -510,7 +510,7 @@ fn is_test_path(path: &str) -> bool {
 fn without_tests(code: &str) -> &str {
     let is_inline = |at: &usize| {
         let item = code[*at..].trim_start_matches("#[cfg(test)]").trim_start();
-        let item = item.strip_prefix("pub(crate) ").unwrap_or(item);
+        let item = item.trim_prefix("pub(crate) ");
         let end = item.find(['{', ';']).unwrap_or(item.len());
         item.starts_with("mod ") && item[end..].starts_with('{')
     };
@@ -535,7 +535,7 @@ fn blank_comments_and_strings(text: &str) -> String {
             at += 1;
         }
     }
-    String::from_utf8_lossy(&code).into_owned()
+    String::from_utf8_lossy_owned(code)
 }
 
 /// The end of the comment or literal that begins here; the same position if none does.

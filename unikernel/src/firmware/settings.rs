@@ -122,7 +122,7 @@ impl Words<'_, '_> {
         let mut file = [0; OPTIONS_BYTES_MAX];
         let file = file.get_mut(..bytes).ok_or(Error::TooLong(Source::FwCfg))?;
         device.read(file);
-        let file = file.strip_suffix(&[0]).unwrap_or(file);
+        let file = file.trim_suffix(&[0]);
         self.push(Source::FwCfg, after_prefix(file).unwrap_or(file))
     }
 }

@@ -61,7 +61,7 @@ fn find(search: &mut DiskSearch, platform: &mut Platform, arena: &mut Arena<'sta
             && let Some(fsid) = unverified_fsid(search, &mut platform.clock)
         {
             warning!("disk: {name} has a volume with an unusable super block; see outrider check");
-            corrupt.extend(Some((name, fsid)).filter(|_| !corrupt.is_full()));
+            corrupt.extend((!corrupt.is_full()).then_some((name, fsid)));
         }
         let found = match read {
             Ok(found) => found,

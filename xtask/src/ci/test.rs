@@ -552,5 +552,5 @@ fn stalled_boot(bench: &Bench<'_>) -> Result<(), String> {
     };
     let (calm, stalled) = (kilohertz(0)?, kilohertz(20)?);
     let agree = stalled.abs_diff(calm) <= calm / 50;
-    agree.then_some(()).ok_or(format!("{stalled} kHz with stalls, and {calm} kHz without"))
+    agree.ok_or(format!("{stalled} kHz with stalls, and {calm} kHz without"))
 }

@@ -168,7 +168,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::Range.into());
         }
         buffer.len = 0;
-        for room in buffer.buf.chunks_exact_mut(size_of::<FileExtentRecord>()) {
+        for room in buffer.buf.as_chunks_mut::<{ size_of::<FileExtentRecord>() }>().0 {
             if from > FileBlock::MAX {
                 break;
             }

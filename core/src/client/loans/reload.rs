@@ -108,6 +108,6 @@ impl Loans<'_> {
             }
             _ => return Err(RestoreError::Unknown),
         };
-        is_added.then_some(()).ok_or(RestoreError::Full)
+        is_added.ok_or(RestoreError::Full)
     }
 }

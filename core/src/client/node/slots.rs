@@ -241,7 +241,7 @@ impl Lengths {
     /// The queues that are not empty, of the wait reasons that match `sort`.
     fn parked<F: Fn(&Park) -> bool>(&self, sort: F) -> impl Iterator<Item = Queue> + use<F> {
         let occupied = self.occupied >> FIXED_QUEUES;
-        let end = (u32::BITS - occupied.leading_zeros()) as u8;
+        let end = occupied.bit_width() as u8;
         let matches = move |at: &u8| occupied >> at & 1 == 1 && sort(&QUEUED[usize::from(*at)]);
         (0..end).filter(matches).map(Queue::Parked)
     }

@@ -35,7 +35,7 @@ pub(super) const FREEING_MAX: Duration = Duration::from_secs(5);
 /// The period after a recall in which freed blocks are committed at once.
 const EXPEDITE_TIME: Duration = Duration::from_secs(1);
 /// The least time between two scans of all inodes for abandoned preallocation.
-const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+const SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// What the management of space borrows from the mount.
 pub(super) struct Borrowed<'a, 'm> {

@@ -22,6 +22,7 @@ use crate::lsm::window::{WindowLimits, WindowLimitsError};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use crate::rng::Rng;
+use core::assert_matches;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, IoError};
 use std::string::String;
 use std::vec::Vec;
@@ -163,8 +164,7 @@ impl Bench {
 
     fn fill(&mut self, miss: &Miss) {
         self.reader.request_fill(&mut self.items, miss.at, miss.gap).unwrap();
-        assert!(
-            matches!(self.run()[..], [ReaderEvent::Filled { range }] if range.contains(&miss.at))
+        assert_matches!(self.run()[..], [ReaderEvent::Filled { range }] if range.contains(&miss.at)
         );
     }
 
@@ -303,7 +303,7 @@ fn large_cache_reads_the_neighbours_at_the_second_miss() {
             bench.reader.counters().reads - before
         })
     });
-    assert!(matches!(reads, [[small, 1, 1], [large, 3..16, 0]] if small == large), "{reads:?}");
+    assert_matches!(reads, [[small, 1, 1], [large, 3..16, 0]] if small == large, "{reads:?}");
 }
 
 #[test]
@@ -505,7 +505,7 @@ fn a_root_older_than_the_newest_known_confirms_nothing() {
     bench.reader.answer_root(&ManifestRoot { height: 99, ..root }).unwrap_err();
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     bench.reader.answer_root(&root).unwrap();
-    assert!(matches!(bench.run()[..], [ReaderEvent::Failed { .. }]));
+    assert_matches!(bench.run()[..], [ReaderEvent::Failed { .. }]);
 }
 
 #[test]
@@ -548,7 +548,7 @@ fn a_search_finds_the_first_item_and_fills_nothing() {
     let mut bench = Bench::with(1, [inodes(1..400, "x")]);
     bench.read_errors = 1;
     bench.reader.search(range).unwrap();
-    assert!(matches!(bench.run()[..], [ReaderEvent::Searched(Err(Error::Io { .. }))]));
+    assert_matches!(bench.run()[..], [ReaderEvent::Searched(Err(Error::Io { .. }))]);
     bench.read_errors = 0;
     bench.reader.search(range).unwrap();
     assert_eq!(bench.run(), [ReaderEvent::Searched(Ok(Some(inode(2))))]);
@@ -580,7 +580,7 @@ fn scan_result_is_kept_until_end_scan() {
     assert_eq!(found, (300..400).map(inode).collect::<Vec<_>>());
     bench.read_errors = 1;
     bench.reader.scan(Range { first: inode(1), last: inode(1) }).unwrap();
-    assert!(matches!(bench.run()[..], [ReaderEvent::Scanned(_)]));
+    assert_matches!(bench.run()[..], [ReaderEvent::Scanned(_)]);
     bench.reader.end_scan();
     bench.reader.search(range).unwrap();
 }

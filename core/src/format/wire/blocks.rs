@@ -38,8 +38,8 @@ record! {
 pub fn pack(blkno: BlockNo, block: &Block, space: &mut [u8]) -> Option<usize> {
     let mut header = PackedHeader { blkno: blkno.0.into(), words: [0; 64] };
     let mut len = size_of::<PackedHeader>();
-    for (index, word) in block.0.chunks_exact(WORD_BYTES).enumerate() {
-        if word != [0; WORD_BYTES] {
+    for (index, word) in block.0.as_chunks::<WORD_BYTES>().0.iter().enumerate() {
+        if *word != [0; WORD_BYTES] {
             header.words[index / 8] |= 1 << (index % 8);
             space.get_mut(len..len + WORD_BYTES)?.copy_from_slice(word);
             len += WORD_BYTES;
@@ -76,7 +76,7 @@ impl<'p> PackedBlock<'p> {
         block.0.fill(0);
         let is_sent = |index: &usize| self.header.words[index / 8] >> (index % 8) & 1 != 0;
         let indices = (0..BLOCK_BYTES / WORD_BYTES).filter(is_sent);
-        for (index, word) in indices.zip(self.words.chunks_exact(WORD_BYTES)) {
+        for (index, word) in indices.zip(self.words.as_chunks::<WORD_BYTES>().0) {
             block.0[index * WORD_BYTES..][..WORD_BYTES].copy_from_slice(word);
         }
     }

@@ -9,6 +9,7 @@ use crate::lock::server::{self, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use core::assert_matches;
 use proptest::prelude::*;
 use std::vec::Vec;
 
@@ -100,7 +101,7 @@ fn revoke_goes_through_its_phases() {
     client.mark_dirty(&name(), Seq(3));
     revoke(&mut client, START, 5, Mode::Null);
     // Grace: while an operation uses it, others join.
-    assert!(matches!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 1, name(), Mode::Write), Ok(Acquired::Held { .. }));
     assert_quiet(&mut client, START);
     // After grace: no operation is admitted, and the users finish.
     let end = at(10_000);
@@ -150,13 +151,13 @@ fn downgrade_to_read_keeps_readers_and_cache() {
         panic!("it is held");
     };
     client.release_all(START, OpId(0));
-    assert!(matches!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Held { .. }));
     client.mark_dirty(&name(), Seq(1));
     revoke(&mut client, START, 5, Mode::Read);
     client.handle_timeout(at(500));
     // Existing readers stay, and new ones are admitted.
     assert_eq!(client.poll_action(), Some(Action::MakeDurable { name: name() }));
-    assert!(matches!(acquire(&mut client, 2, name(), Mode::Read), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 2, name(), Mode::Read), Ok(Acquired::Held { .. }));
     assert_eq!(acquire(&mut client, 3, name(), Mode::Write), Ok(Acquired::Waiting));
     client.on_durable(at(500), Seq(1));
     assert_eq!(client.poll_action(), drops(Mode::Read, 0));
@@ -220,7 +221,7 @@ fn a_lock_lingers_for_the_next_operation_of_one_writer() {
     revoke(&mut client, at(200), 5, Mode::Null);
     assert_eq!(client.poll_timeout(), Some(at(600)));
     let next = client.acquire(at(550), OpId(0), name(), Mode::Write, Class::Ordinary);
-    assert!(matches!(next, Ok(Acquired::Held { .. })));
+    assert_matches!(next, Ok(Acquired::Held { .. }));
     client.release_all(at(580), OpId(0));
     client.handle_timeout(at(600));
     assert_quiet(&mut client, at(600));
@@ -330,7 +331,7 @@ fn holder_never_waits_for_its_lock() {
     hold(&mut client, 0, name(), 5, Mode::Read);
     revoke(&mut client, START, 5, Mode::Null);
     client.handle_timeout(at(10_000));
-    assert!(matches!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 0, name(), Mode::Read), Ok(Acquired::Held { .. }));
     assert_eq!(acquire(&mut client, 0, name(), Mode::Write), Err(Refused::Upgrade));
     assert_eq!(acquire(&mut client, 0, name(), Mode::WriteOnly), Err(Refused::Upgrade));
     assert_eq!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Waiting));
@@ -480,7 +481,7 @@ fn new_leader_recovers_held_locks() {
     assert_eq!(client.handle_greeting(TERM, true), Err(Violation::Term));
     assert_eq!(client.poll_message(START), None);
     // Held locks stay usable during recovery.
-    assert!(matches!(acquire(&mut client, 0, group(4), Mode::Write), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 0, group(4), Mode::Write), Ok(Acquired::Held { .. }));
 
     let mut batch = [Held { name: LockName::RENAME, mode: Mode::Null }; 2];
     let held = |number| Held { name: group(number), mode: Mode::Write };
@@ -558,7 +559,7 @@ fn an_interrupted_wait_leaves_nothing_behind() {
     client.release_all(START, OpId(0));
     let message = ToClient::Grant { name: name(), generation: 1, mode: Mode::Read };
     client.handle_message(START, TERM, &message).unwrap();
-    assert!(matches!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Held { .. })));
+    assert_matches!(acquire(&mut client, 1, name(), Mode::Read), Ok(Acquired::Held { .. }));
 }
 
 /// Two clients whose operations write to the same file continuously.

@@ -5,6 +5,7 @@ extern crate std;
 use super::*;
 use crate::format::Ino;
 use crate::lock::model::new_server;
+use core::assert_matches;
 use proptest::prelude::*;
 use std::vec::Vec;
 
@@ -134,7 +135,7 @@ fn requests_are_granted_in_arrival_order() {
     // A read is compatible with A's grant, but B's write is ahead of it in the queue.
     request(&mut server, C, name(), Mode::Read);
     assert_eq!(waits(&server), [(B, Mode::Write), (C, Mode::Read)]);
-    assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { to: Mode::Null, .. })));
+    assert_matches!(server.poll_message(A), Some(ToClient::Revoke { to: Mode::Null, .. }));
     request(&mut server, A, name(), Mode::Read);
     assert_no_messages(&mut server);
     release(&mut server, A, name(), first);
@@ -169,7 +170,7 @@ fn generations_resolve_crossing_messages() {
     let first = granted(&mut server, A, name(), Mode::Write);
     // A releases voluntarily while the revoke is in flight. That release answers the revoke.
     request(&mut server, B, name(), Mode::Read);
-    assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { .. })));
+    assert_matches!(server.poll_message(A), Some(ToClient::Revoke { .. }));
     release(&mut server, A, name(), first);
     let second = granted(&mut server, B, name(), Mode::Read);
     // Further releases by A have no effect, even with the generation of B's grant.
@@ -270,7 +271,7 @@ fn a_request_without_room_is_refused() {
 fn assert_only_grants(server: &mut LockServer<'_>) {
     for client in [A, B, C] {
         while let Some(message) = server.poll_message(client) {
-            assert!(matches!(message, ToClient::Grant { .. }), "{message:?}");
+            assert_matches!(message, ToClient::Grant { .. }, "{message:?}");
         }
     }
 }
@@ -288,7 +289,7 @@ fn private_zone_is_never_reclaimed() {
     assert_no_messages(&mut server);
     // A client that is granted another's private zone knows that the other client is gone.
     request(&mut server, C, LockName::private(A), Mode::Write);
-    assert!(matches!(server.poll_message(A), Some(ToClient::Revoke { .. })));
+    assert_matches!(server.poll_message(A), Some(ToClient::Revoke { .. }));
     server.evict(A);
     work(&mut server);
     granted(&mut server, C, LockName::private(A), Mode::Write);

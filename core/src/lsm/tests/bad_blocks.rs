@@ -22,6 +22,7 @@ use crate::lsm::window::WindowLimits;
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use crate::rng::Rng;
+use core::assert_matches;
 use outrider_hal::{BlockOp, BlockRequest, Completion, IoError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec::Vec;
@@ -343,7 +344,7 @@ fn two_bad_blocks_of_a_stripe_give_the_first_error() {
             bench.spoil(&[4, other], fault);
             let error = bench.lookup(bounds(4)[0], Reach::Point).unwrap_err();
             assert_eq!(Cause::of(&error), Some((START.plus(4), cause(fault))));
-            assert!(matches!(bench.bad_blocks()[..], [BadBlock { is_recovered: false, .. }]));
+            assert_matches!(bench.bad_blocks()[..], [BadBlock { is_recovered: false, .. }]);
             assert_eq!(bench.read_block(7), Ok(()));
         }
     }
@@ -365,7 +366,7 @@ fn three_recoveries() -> Bench {
     let mut bench = Bench::new(REDUNDANT, 5);
     bench.unreadable.extend((0..3).map(|index| START.plus(index)));
     for request in 0..3 {
-        assert!(matches!(bench.get(request, request as u16), Err(Stop::Wait(Wait::Block(_)))));
+        assert_matches!(bench.get(request, request as u16), Err(Stop::Wait(Wait::Block(_))));
     }
     let reads: Vec<_> = core::iter::from_fn(|| bench.cache.poll_transfer()).collect();
     reads.into_iter().for_each(|read| bench.complete(read));
@@ -450,7 +451,7 @@ fn retry_of_search_reads_again() {
         let mut bench = Bench::new(REDUNDANT, blocks);
         let all: Vec<u64> = (0..bench.entry.blocks()).collect();
         bench.spoil(&all, Fault::Unreadable);
-        assert!(matches!(bench.lookup(2, Reach::Point), Err(Error::Io { .. })));
+        assert_matches!(bench.lookup(2, Reach::Point), Err(Error::Io { .. }));
         bench.unreadable.clear();
         let retried = bench.run(|bench| {
             while bench.fill.step(4, &mut bench.cache, &mut bench.pins[0])? == More::Yes {}

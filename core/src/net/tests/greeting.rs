@@ -21,6 +21,7 @@ use crate::net::{
     ClusterKey, End, Incoming, LimitsError, NotSent, ProtocolViolation, ServerSessions,
     ServerSessionsEvent, ServerSessionsLimits, SessionLimits, Stale, Timing, TooMany,
 };
+use core::assert_matches;
 use core::time::Duration;
 use outrider_hal::{Instant, StreamId};
 use zerocopy::FromZeros;
@@ -266,14 +267,14 @@ fn reflected_greeting_is_rejected() {
         let hello = drain_client(client, stream);
         feed_client(client, stream, &hello);
         let (_, end) = client.poll_close().unwrap();
-        assert!(matches!(end, End::Record(_) | End::Malformed(_)), "{end:?}");
+        assert_matches!(end, End::Record(_) | End::Malformed(_), "{end:?}");
 
         // Reflect the server's own challenge back to it as a proof.
         server.accept(NOW, stream, [1; 16]).unwrap();
         let challenge = feed_server(server, stream, &hello);
         feed_server(server, stream, &challenge);
         let (_, end) = server.poll_close().unwrap();
-        assert!(matches!(end, End::Record(_) | End::Malformed(_)), "{end:?}");
+        assert_matches!(end, End::Record(_) | End::Malformed(_), "{end:?}");
     });
 }
 

@@ -18,6 +18,7 @@ use crate::net::{
     BadRecord, ClientSession, ClientSessionEvent, End, Incoming, ProtocolViolation, ServerSessions,
     ServerSessionsEvent, SessionId, Timing,
 };
+use core::assert_matches;
 use outrider_hal::StreamId;
 use proptest::prelude::*;
 use zerocopy::{FromZeros, IntoBytes};
@@ -135,7 +136,7 @@ fn duplicate_answer_ends_the_connection() {
             Frame { ack: 1, message: Some(Message { seq, part, payload: &[], ..message }) }
         };
         feed_server(server, STREAM, &raw.frame(&answer(1)));
-        assert!(matches!(server.head(session), Some(Incoming::Answer(_, Outcome::Done(_)))));
+        assert_matches!(server.head(session), Some(Incoming::Answer(_, Outcome::Done(_))));
         let ticket = server.take(NOW, session).unwrap();
         server.recorded(session, ticket);
         feed_server(server, STREAM, &raw.frame(&answer(2)));
@@ -367,7 +368,7 @@ proptest! {
                 feed_client(client, STREAM, &record);
                 while let Some(event) = client.poll_event() {
                     use ClientSessionEvent::{Message, Up};
-                    assert!(matches!(event, Up { .. } | Message));
+                    assert_matches!(event, Up { .. } | Message);
                 }
                 while let Some(ticket) = client.take(NOW) {
                     client.recorded(ticket);

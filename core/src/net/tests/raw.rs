@@ -9,6 +9,7 @@ use crate::format::{ClientId, Term};
 use crate::net::greeting::{Initiator, Responder};
 use crate::net::record::Channel;
 use crate::net::{ClientSession, Cluster, ServerSessions, ServerSessionsEvent};
+use core::assert_matches;
 use outrider_hal::{Instant, StreamId};
 use zerocopy::IntoBytes;
 
@@ -129,7 +130,7 @@ impl Raw {
         let challenge = feed_server(server, stream, &raw.seal(hello.as_bytes()));
         let proof = initiator.on_challenge(cluster, &raw.open(&challenge)).unwrap();
         feed_server(server, stream, &raw.seal(proof.as_bytes()));
-        assert!(matches!(server.poll_event(), Some(ServerSessionsEvent::Greeted(_, _))));
+        assert_matches!(server.poll_event(), Some(ServerSessionsEvent::Greeted(_, _)));
         server.admit(NOW, stream, ClientId(9)).unwrap();
         let welcome = drain_server(server, stream);
         let admitted = initiator.on_welcome(cluster, &raw.open(&welcome)).unwrap();

@@ -9,6 +9,7 @@ use crate::format::layout::SUPER_BLKNO;
 use crate::format::quorum::{ROUND_MAX, Slot, SlotRecord, State, parse};
 use crate::format::{CommitNo, Term};
 use crate::mutant::{Mutant, activate};
+use core::assert_matches;
 use outrider_hal::{BLOCK_BYTES, Block};
 
 const LEASE: u64 = 1000 * MS;
@@ -924,7 +925,7 @@ fn voter_killed_while_releasing_slot_counts_as_crashed() {
     sim.start_in(0, Slot::ALL[1], ManualFence::None);
     let now = sim.now + 5 * SECOND;
     sim.run_until(now);
-    assert!(matches!(role(&sim, 0), Role::Refused(Refusal::Unfenced { .. })));
+    assert_matches!(role(&sim, 0), Role::Refused(Refusal::Unfenced { .. }));
     sim.start(1);
     assert_eq!(sim.run_until_leader(), 1);
     assert!(has_lost(&mut sim, 1, CommitNo(6)));

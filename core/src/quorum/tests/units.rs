@@ -9,6 +9,7 @@ use crate::format::quorum::{
     BootId, HostId, Incarnation, SLOTS, Slot, SlotRecord, State, emit_blank,
 };
 use crate::format::{CommitNo, Term};
+use core::assert_matches;
 use core::mem::MaybeUninit;
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Endpoint, Instant, IoError};
 use std::vec::Vec;
@@ -164,7 +165,7 @@ fn corrupt_block_is_no_leader_and_differs_from_blank() {
         blocks[1] = None;
         serve(watcher, Instant(MS), &blocks);
         assert_eq!(watcher.leader().map(|leader| leader.term), Some(Term::new(3, 2)));
-        assert!(matches!(watcher.view(Slot::ALL[0]), SlotView::Invalid(_)));
+        assert_matches!(watcher.view(Slot::ALL[0]), SlotView::Invalid(_));
         assert_eq!(watcher.view(Slot::ALL[1]), &SlotView::Unreadable(IoError::Device));
         assert_eq!(watcher.view(Slot::ALL[3]), &SlotView::Blank);
     });

@@ -4,6 +4,7 @@ extern crate std;
 
 use super::{Attempts, Failure, Status, Verdict, encode, parse_keys, parse_reservation};
 use crate::reservation::{Command, Reservation};
+use core::assert_matches;
 use std::format;
 use std::string::String;
 
@@ -50,15 +51,15 @@ fn command_that_was_not_executed_is_repeated_a_limited_number_of_times() {
 fn only_an_executed_command_is_a_success() {
     assert_eq!(judge(0, 0, &[]), Some(Ok(())));
     assert_eq!(judge(0x18, 0x11, &[]), Some(Err(Failure::Conflict)));
-    assert!(matches!(judge(0, 0x0f, &[]), Some(Err(Failure::Failed(_)))), "the transport failed");
-    assert!(matches!(judge(0x40, 0, &[]), Some(Err(Failure::Failed(_)))), "the task was aborted");
-    assert!(matches!(judge(2, 0, &[0x70, 0, 5]), Some(Err(Failure::Rejected(_)))));
+    assert_matches!(judge(0, 0x0f, &[]), Some(Err(Failure::Failed(_))), "the transport failed");
+    assert_matches!(judge(0x40, 0, &[]), Some(Err(Failure::Failed(_))), "the task was aborted");
+    assert_matches!(judge(2, 0, &[0x70, 0, 5]), Some(Err(Failure::Rejected(_))));
     assert_eq!(judge(2, 0, &[0x72, 5, 0x55, 4]), Some(Err(Failure::Full)));
     assert_eq!(judge(2, 0, &[0x72, 2, 4, 0x0c]), Some(Err(Failure::Unavailable)));
     assert_eq!(judge(2, 0, &[0x72, 6, 0x2a, 5]), None);
     assert_eq!(judge(2, 0, &[0x72, 2, 4, 1]), None, "it is becoming ready");
     assert_eq!(judge(2, 0, &[0x70, 0, 1]), Some(Ok(())), "it has recovered");
-    assert!(matches!(judge(2, 0, &[0x71, 0, 1]), Some(Err(_))), "it is a deferred error");
+    assert_matches!(judge(2, 0, &[0x71, 0, 1]), Some(Err(_)), "it is a deferred error");
 }
 
 #[test]

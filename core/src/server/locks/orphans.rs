@@ -101,9 +101,9 @@ impl<'m> Orphans<'m> {
         if self.query.is_some() || is_early {
             return clients.answer(asked, Err(ErrorCode::Busy));
         }
-        for at in 0..clients.members.all().len() {
+        for (at, entry) in self.asked[..clients.members.all().len()].iter_mut().enumerate() {
             let other = other(clients, at, session);
-            self.asked[at] = other.map(|other| {
+            *entry = other.map(|other| {
                 let name = clients.sessions.request(other, &ServerRequest::InUse(inos));
                 (other, name.expect("the window was checked"))
             });

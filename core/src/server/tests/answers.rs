@@ -12,6 +12,7 @@ use crate::format::wire::message::{ClientRequest, Emitter, LoanRequest, Payload}
 use crate::node::{Action, Next, Node};
 use crate::server::request::table::{Stage, Work};
 use crate::{net, quorum};
+use core::assert_matches;
 
 /// A serving leader with this store.
 fn serving(store: Store<'static>) -> Server<'static> {
@@ -82,7 +83,7 @@ fn loan_that_fails_halfway_returns_partial_result() {
     rig.drain_freed();
     let request = loan_request(2, [10, 0], 64);
     let lent = rig.ask_loan(client, &request).unwrap();
-    assert!(matches!(lent[..], [lent] if lent.pool == Pool::Inodes), "{lent:?}");
+    assert_matches!(lent[..], [lent] if lent.pool == Pool::Inodes, "{lent:?}");
 }
 
 #[test]
@@ -118,7 +119,7 @@ fn drained_lists_do_not_throttle_requests() {
     let mut server = serving(rig.store);
     server.requests.drain = entering;
     let request = loan_request(1, [10, 0], 0);
-    assert!(matches!(ask(&mut server, client, &request), Stage::Joined(_)));
+    assert_matches!(ask(&mut server, client, &request), Stage::Joined(_));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::format::wire::message::{
 };
 use crate::server::Counters;
 use crate::store::finalize::RESERVE_TARGET;
+use core::assert_matches;
 use zerocopy::FromBytes;
 
 /// Asks for blocks for data and for runs, and for inode numbers.
@@ -200,7 +201,7 @@ fn reserve_of_full_volume_stays_unfragmented() {
     assert!(long + 2 * RESERVE_TARGET > floor, "{long} of {floor}");
     // A client gets the space for a run in one extent.
     let lent = rig.borrow(client, number + 1, [0, 64]).unwrap();
-    assert!(matches!(lent[..], [PoolPart { pool: Pool::Runs, count: 64, .. }]), "{lent:?}");
+    assert_matches!(lent[..], [PoolPart { pool: Pool::Runs, count: 64, .. }], "{lent:?}");
     for _ in 0..12 {
         rig.record();
     }

@@ -4,6 +4,7 @@ use super::*;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::btree::BlockRef;
 use crate::store::heal::{HealJob, Healing};
+use core::assert_matches;
 
 /// A way in which a block goes bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,7 +206,7 @@ fn false_reports_change_nothing_and_two_bad_copies_fail() {
     disk.harm(leaf.blkno(), Harm::Flipped);
     disk.harm(leaf.blkno().plus(1), Harm::Zeroed);
     let failed = heal(&mut leader, &report(leaf.blkno(), Magic::Btree, 0), disk, rng);
-    assert!(matches!(failed, Err(Error::Corrupt { blkno, .. }) if blkno == leaf.blkno()));
+    assert_matches!(failed, Err(Error::Corrupt { blkno, .. }) if blkno == leaf.blkno());
     assert!(leader.store.cache.is_unchanged());
 }
 
@@ -291,7 +292,7 @@ fn failed_write_of_either_copy_fails_the_commit() {
         let mut leader = loaded(2, disk, &mut rng);
         leader.store.take_over(term, &FencedLeaders::NONE).unwrap();
         let failed = event(&mut leader, disk, &mut rng);
-        assert!(matches!(failed, StoreEvent::Failed(Error::Io { .. })), "{blkno}: {failed:?}");
+        assert_matches!(failed, StoreEvent::Failed(Error::Io { .. }), "{blkno}: {failed:?}");
         leading(3, disk, &mut rng);
         root_copies(disk);
         all_nodes(disk);

@@ -16,7 +16,7 @@ use outrider_api::time_units;
 use std::io::{IsTerminal, Write, stderr, stdin};
 use std::time::{Duration, SystemTime};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Debug, clap::Args)]
 #[group(id = "prune")]

@@ -65,7 +65,7 @@ pub(super) struct Options {
 }
 
 pub(super) fn parse_interval(text: &str) -> std::result::Result<Duration, String> {
-    let allowed = Duration::from_millis(1)..=Duration::from_secs(100 * 366 * 86400);
+    let allowed = Duration::from_millis(1)..=Duration::from_hours(100 * 366 * 24);
     let time = parse_duration(text).map_err(|error| error.to_string())?;
     allowed.contains(&time).then_some(time).ok_or("expected from 1ms to 100 years".into())
 }

@@ -145,7 +145,7 @@ fn set(dir: &File, options: &[String], must_force: bool) -> std::result::Result<
     command.args(options).args(must_force.then_some("--force"));
     let output = command.output().map_err(|error| format!("cannot run {PROGRAM}: {error}"))?;
     let said = || String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    output.status.success().then_some(()).ok_or_else(said)
+    output.status.success().ok_or_else(said)
 }
 
 fn excess(AccountState { account, limits, usage }: &AccountState) -> Option<String> {

@@ -13,6 +13,7 @@ use crate::release::release;
 use crate::verify::verify;
 use crate::volume::{Ino, ROOT, Volume};
 use indicatif::ProgressBar;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,7 +75,7 @@ fn interrupt(world: &Mutex<World>, count: usize, then: impl FnOnce(&Context<'_>,
     let process = Process { before: &before, ..Process::new(world) };
     let cx = process.context();
     let (_agent, job) = start(world, &cx);
-    assert!(matches!(copy(&cx, job), Err(Error::Store(_))));
+    assert_matches!(copy(&cx, job), Err(Error::Store(_)));
     lock(world).is_target_down = false;
     lock(world).tick();
     then(&cx, job);
@@ -234,7 +235,7 @@ fn release_pass_ends_when_the_target_loses_its_owner() {
         }
     };
     let process = Process { before: &before, ..Process::new(world) };
-    assert!(matches!(release(&process.context(), u64::MAX), Err(Error::Store(_))));
+    assert_matches!(release(&process.context(), u64::MAX), Err(Error::Store(_)));
     assert_eq!([FILE, FILE + 1].map(|ino| lock(world).offline(ino)), [Some(0), None]);
 }
 

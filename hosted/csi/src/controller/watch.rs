@@ -27,7 +27,7 @@ const DELAY_MAX: Duration = Duration::from_secs(300);
 /// The longest delay between watches that fail.
 const WATCH_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The time after which a watch starts with all objects again.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(3600);
+const RESYNC_INTERVAL: Duration = Duration::from_hours(1);
 /// A change that takes longer is reported. It cannot be cancelled, so it goes on.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The interval at which an object looks at its job, in case another controller runs that.

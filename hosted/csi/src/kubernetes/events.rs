@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the API server keeps an Event by default.
-const LIFETIME: Duration = Duration::from_secs(3600);
+const LIFETIME: Duration = Duration::from_hours(1);
 
 pub(crate) struct Events {
     api: Api,

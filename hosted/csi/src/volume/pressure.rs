@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const INODE_BYTES: u64 = 256;
 /// How long space is expected to return. An unresponsive node delays it for 10 minutes by default,
 /// but an open file can do so forever.
-const RETURN_TIME: Duration = Duration::from_secs(15 * 60);
+const RETURN_TIME: Duration = Duration::from_mins(15);
 
 pub(crate) struct Pressure {
     free_min_percent: u8,

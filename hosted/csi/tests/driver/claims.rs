@@ -4,6 +4,7 @@ use crate::node::{DRIVER, Node, OTHER_UUID, UUID, driver, size};
 use crate::plugin::{MIB, Plugin, capability, fails, range};
 use outrider_cluster::process::until;
 use outrider_csi::messages::*;
+use std::assert_matches;
 use std::{fs, io, thread};
 use tonic::Code;
 
@@ -138,7 +139,7 @@ fn one_of_several_sizes_wins_among_two_controllers() {
             match call.join().unwrap() {
                 Ok(volume) => sizes.push(volume.capacity_bytes),
                 Err(it) => {
-                    assert!(matches!(it.code(), Code::Aborted | Code::AlreadyExists), "{it}");
+                    assert_matches!(it.code(), Code::Aborted | Code::AlreadyExists, "{it}");
                 }
             }
         }

@@ -146,7 +146,7 @@ impl Device for File {
             std::io::ErrorKind::UnexpectedEof => IoError::OutOfRange,
             _ => IoError::Device,
         })?;
-        for (block, bytes) in blocks.iter_mut().zip(bytes.chunks_exact(BLOCK_BYTES)) {
+        for (block, bytes) in blocks.iter_mut().zip(bytes.as_chunks::<BLOCK_BYTES>().0) {
             block.0.copy_from_slice(bytes);
         }
         Ok(())

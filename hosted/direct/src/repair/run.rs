@@ -23,7 +23,6 @@ use outrider_core::format::run::{
 };
 use outrider_core::format::snapshots::Era;
 use outrider_core::format::{Block, BlockNo, parity};
-use std::convert::Infallible;
 use zerocopy::FromBytes;
 
 /// A key with its value, or with `None` for a tombstone.
@@ -157,7 +156,7 @@ impl Run {
         let start = self.entry.blkno.get();
         let read = |at: BlockNo| Ok(Box::new(blocks[(at.0 - start) as usize].clone()));
         let (mut reader, mut ranges) = (RunReader::new(*volume, &self.entry), Vec::new());
-        while let Some((at, found)) = reader.next_block::<Infallible>(&read) {
+        while let Some((at, found)) = reader.next_block::<!>(&read) {
             let block = match found {
                 ItemBlock::Intact(block) => block,
                 ItemBlock::Rebuilt(block, _) => {

@@ -26,7 +26,6 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo};
 use std::collections::{BTreeMap, HashSet};
-use std::convert::Infallible;
 use zerocopy::IntoBytes;
 
 /// The nodes that are requested together.
@@ -276,7 +275,7 @@ fn heal(entry: &ManifestEntry, blocks: &mut [Block], volume: &Volume) -> Result<
     let read = |blkno| Ok(Box::new(blocks[index(blkno)].clone()));
     let mut reader = RunReader::new(*volume, entry);
     let mut rebuilt = None;
-    while let Some((at, found)) = reader.next_block::<Infallible>(&read) {
+    while let Some((at, found)) = reader.next_block::<!>(&read) {
         match found {
             ItemBlock::Intact(_) => {}
             ItemBlock::Rebuilt(block, _) => rebuilt = Some((at.blkno, block)),

@@ -166,7 +166,7 @@ impl Survey<'_, '_> {
 
         let attributes = Attributes::of(source)?;
         if let Some(dir) = kept {
-            let is_top = path.as_os_str().is_empty();
+            let is_top = path.is_empty();
             if !is_top && puts.is_empty() && removals.is_empty() && attributes.are_on(dir)? {
                 return Ok(key);
             }

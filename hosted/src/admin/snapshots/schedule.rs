@@ -78,7 +78,7 @@ impl MinFree {
         if text.ends_with(char::is_alphabetic) {
             return size::parse(text).map(MinFree::Bytes);
         }
-        let percent = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
+        let percent = text.trim_suffix('%').parse::<f64>().ok();
         let percent = percent.filter(|value| *value == 0.0 || (0.0001..=99.0).contains(value));
         let share = percent.map(|value| MinFree::Share((value * PPM_PER_PERCENT).round() as u32));
         share.ok_or_else(|| "give a percentage from 0% to 99%, or a size such as 10G".to_owned())

@@ -53,7 +53,7 @@ impl Query {
         let text = |mut file: File| {
             let mut bytes = Vec::new();
             file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-            io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
+            io::Result::Ok(String::from_utf8_lossy_owned(bytes))
         };
         Ok([text(output)?, text(errors)?])
     }

@@ -45,12 +45,12 @@ fn split(path: &Path) -> Option<(PathBuf, SnapshotName)> {
     };
 
     let name = SnapshotName::new(name)?;
-    (!path.as_os_str().is_empty()).then_some((path, name))
+    (!path.is_empty()).then_some((path, name))
 }
 
 /// Parses a name, to which a shell's completion may have added a slash.
 pub(super) fn parse_name(text: &str) -> Result<SnapshotName, String> {
-    let name = SnapshotName::new(text.strip_suffix('/').unwrap_or(text));
+    let name = SnapshotName::new(text.trim_suffix('/'));
     name.ok_or_else(|| match split(Path::new(text)) {
         Some((_, name)) => format!("give the volume's path once, and then only the name {name:?}"),
         None => format!(

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 /// How long the report is retried. A leader that never gets it treats the client like one without a
 /// watchdog.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3600);
+const REPORT_TIMEOUT: Duration = Duration::from_hours(1);
 /// The same after a signal, as from a service manager that waits for the watchdog's exit.
 const SIGNALLED_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long one leader may take to answer: the client may have had many loans.

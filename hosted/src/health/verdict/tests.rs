@@ -492,7 +492,7 @@ fn remembered_replica_is_as_old_as_its_last_update_whatever_its_snapshots() {
         let (names, text) = findings(&seen);
         assert!(names == ["replica-behind"] && text.contains(words), "{text}");
         let behind = crate::health::replicas::value(&seen)[0]["behind_seconds"].as_i64();
-        assert_eq!(behind, Some(age_s).filter(|_| progress == ReplicaProgress::Updated));
+        assert_eq!(behind, (progress == ReplicaProgress::Updated).then_some(age_s));
     }
 }
 

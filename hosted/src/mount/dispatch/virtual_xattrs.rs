@@ -11,8 +11,7 @@ use crate::mount::control::status::{
 };
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
-use blake2::digest::consts::U32;
-use blake2::{Blake2b, Digest};
+use blake2::{Blake2b256, Digest};
 use outrider_api::xattr::{HELD_XATTR, IDENTITY_XATTR, IdentityRecord, SAVED_XATTR, TOKEN_XATTR};
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
@@ -20,15 +19,19 @@ use outrider_core::format::features::INCOMPAT_CLOSED;
 use outrider_core::format::super_block::Super;
 use zerocopy::IntoBytes;
 
+/// Archives store a hash of this, so it is the same in all releases.
+fn key_hash(key: &[u8; 32]) -> [u8; 32] {
+    Blake2b256::new_with_prefix(b"outrider volume identity").chain_update(key).finalize().into()
+}
+
 /// The value of [`IDENTITY_XATTR`].
 fn identity(volume: &Super) -> Vec<u8> {
-    let hash = Blake2b::<U32>::new_with_prefix(b"outrider volume identity");
     let mark = if volume.is_closed() { INCOMPAT_CLOSED } else { 0 };
     let record = IdentityRecord {
         uuid: volume.fields().uuid,
         fsid: volume.fsid().into(),
         features: (volume.settings().features | mark).into(),
-        key_hash: hash.chain_update(volume.fields().cluster_key).finalize().into(),
+        key_hash: key_hash(&volume.fields().cluster_key),
     };
     record.as_bytes().to_vec()
 }
@@ -46,7 +49,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         if name == TOKEN_XATTR {
             return Some(token().map(Vec::from).ok_or(OpError::NoData));
         }
-        let name = name.strip_prefix(UNCHECKED_XATTR_PREFIX).unwrap_or(name);
+        let name = name.trim_prefix(UNCHECKED_XATTR_PREFIX);
         if name == PID_XATTR {
             return Some(Ok(std::process::id().to_string().into_bytes()));
         }
@@ -161,5 +164,15 @@ impl<H: ClientHandle> Dispatcher<H> {
         if let Some(replies) = self.replies.get() {
             let _ = replies.reply(id, Ok(Reply::Size(QUERY_BYTES_MAX as u32)), &[]);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// The value was computed with `blake2` 0.10.
+    #[test]
+    fn key_hash_has_a_fixed_value() {
+        let expected = "773824539aae9ebc4481301aac161dd163b52d2a2918c4ab85e5ebcff371921a";
+        assert_eq!(hex::encode(super::key_hash(&[9; 32])), expected);
     }
 }

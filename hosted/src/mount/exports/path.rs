@@ -80,7 +80,7 @@ impl ImagePath {
 
         let name = name_of(file).ok()?;
         let name = name.as_os_str().as_bytes();
-        let name = name.strip_suffix(b" (deleted)").unwrap_or(name);
+        let name = name.trim_suffix(b" (deleted)");
         ImagePath::new(OsStr::from_bytes(name).as_ref(), file, mounts)
     }
 
@@ -150,4 +150,13 @@ pub(super) fn hash(bytes: &[u8]) -> u64 {
 fn cached_stat(file: impl AsFd) -> Option<Statx> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     rustix::fs::statx(file, "", flags, StatxFlags::TYPE | StatxFlags::INO | StatxFlags::MNT_ID).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    /// The value was computed with `blake2` 0.10.
+    #[test]
+    fn hash_has_a_fixed_value() {
+        assert_eq!(super::hash(b"outrider"), 0x9682de4bfed200d7);
+    }
 }

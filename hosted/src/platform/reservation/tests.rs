@@ -15,6 +15,7 @@ use outrider_core::format::ClientId;
 use outrider_core::format::wire::message::{Preempt, ReservationKey};
 use outrider_core::reservation::{Duty, Host, Lock, Mode, Passage, preempt};
 use rustix::io::Errno;
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -107,9 +108,9 @@ fn only_whole_scsi_and_nvme_devices_have_paths() {
     tree.put("dm-2/dm/uuid", "part1-mpath-36001405");
     tree.put("vda/device/status", "");
     for device in ["nvme0n1", "sda/sda1", "dm-1", "dm-2", "vda", "missing"] {
-        assert!(matches!(tree.paths(device), Err(Error::Unsupported(_))), "{device}");
+        assert_matches!(tree.paths(device), Err(Error::Unsupported(_)), "{device}");
     }
-    assert!(matches!(Device::find(&tree.at("dm-1/dm/uuid")), Err(Error::Unsupported(_))));
+    assert_matches!(Device::find(&tree.at("dm-1/dm/uuid")).err(), Some(Error::Unsupported(_)));
 }
 
 #[test]

@@ -222,15 +222,16 @@ impl Requester {
 #[cfg(test)]
 mod tests {
     use super::{Line, Ready};
+    use std::assert_matches;
 
     /// The first two lines follow the source of 8b8c065.
     #[test]
     fn lines_of_other_releases_are_read() {
         let parse = |text| serde_json::from_str::<Line>(text).unwrap();
         let ready = parse(r#"{"pipe":7,"restarted_with":null}"#);
-        assert!(matches!(ready, Line::Ready(Ready { pipe: 7, calls: false, .. })));
+        assert_matches!(ready, Line::Ready(Ready { pipe: 7, calls: false, .. }));
         let answer = r#"{"request":9,"error":null,"version":"0.2.0","pause_ms":30}"#;
         assert_eq!(serde_json::to_string(&parse(answer)).unwrap(), answer);
-        assert!(matches!(parse(r#"{"later":1}"#), Line::Unknown {}));
+        assert_matches!(parse(r#"{"later":1}"#), Line::Unknown {});
     }
 }

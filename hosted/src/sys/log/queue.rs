@@ -51,7 +51,7 @@ impl Room {
     }
 
     fn push(&self, queue: &Sender<Item>, item: Item) {
-        let has_room = self.free.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(1)).is_ok();
+        let has_room = self.free.try_update(Relaxed, Relaxed, |free| free.checked_sub(1)).is_ok();
         if !has_room || queue.send(item).is_err() {
             self.dropped.fetch_add(1, Relaxed);
         }

@@ -439,8 +439,8 @@ fn check(log: &mut Log, (owner, file): (HostId, u64), least: u64, data: &[u8]) {
         let what = format!("file {file} of {owner} has {} bytes", data.len());
         log.violation.get_or_insert(what);
     }
-    for (at, word) in data.chunks_exact(WORD).enumerate() {
-        let version = u64::from_le_bytes(word.try_into().expect("a word"));
+    for (at, word) in data.as_chunks::<WORD>().0.iter().enumerate() {
+        let version = u64::from_le_bytes(*word);
         if !(least..=most).contains(&version) {
             let what = format!(
                 "word {at} of file {file} of {owner} has version {version}, not {least} to {most}"

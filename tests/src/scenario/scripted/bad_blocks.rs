@@ -403,7 +403,7 @@ fn await_events(world: &mut World, events: &[ServerEvent]) -> Result<(), Violati
         for host in world.hosts() {
             while let Some(Some(event)) = world.with(host, |at: &mut Server<'_>, _| at.poll_event())
             {
-                left = left.strip_prefix(&[event]).unwrap_or(left);
+                left = left.trim_prefix(&[event]);
                 seen.push(event);
             }
         }

@@ -260,5 +260,5 @@ fn has_ended(world: &World, host: HostId, call: u64) -> bool {
 
 fn require(world: &World, holds: bool, what: &str) -> Result<(), Violation> {
     let violation = || Violation { at: world.now(), checker: "script", what: what.to_owned() };
-    holds.then_some(()).ok_or_else(violation)
+    holds.ok_or_else(violation)
 }

@@ -1,7 +1,6 @@
 //! The calls of an agent in hard cases: blocking, deleted files, deep trees and used-up quotas.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::offline_data::{Offline, READ, WRITE, assert_succeeds, sh, start, try_sh};
 use super::quota::report;
@@ -22,7 +21,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// Longer than any test runs.
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// An agent that makes blocking calls until one fails, or lists `count` waiters.
 fn watch(at: &Path, count: usize) -> mpsc::Receiver<api::Result<Vec<Waiter>>> {

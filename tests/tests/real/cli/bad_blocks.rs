@@ -2,7 +2,6 @@
 //! use of the spare super block.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until, unused_port};
 use crate::volume::Volume;

@@ -4,7 +4,6 @@
 //! finds a consistent state.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
 use crate::volume::Volume;

@@ -1,7 +1,6 @@
 //! `outrider doctor` on real volumes.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
 use crate::process::{until, write_script};

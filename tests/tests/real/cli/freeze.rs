@@ -1,7 +1,6 @@
 //! `outrider freeze` and `outrider thaw`.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::online::grow_device;
 use crate::loop_device::LoopDevice;

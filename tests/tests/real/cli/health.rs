@@ -1,7 +1,6 @@
 //! The verdict of `outrider status`: the volume's health and the remedy.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
 use crate::namespace::Namespace;

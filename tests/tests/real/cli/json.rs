@@ -1,7 +1,6 @@
 //! The program's JSON output, compared with its reference page.
 //!
 //! The commands that query a mount need root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::program;
 use crate::volume::Volume;

@@ -1,11 +1,11 @@
 //! `outrider metrics`, on standard output and over HTTP.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::Volume;
 use rustix::process::Signal;
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
@@ -51,7 +51,7 @@ fn check_format(text: &str) {
                 buckets.clear();
                 histograms += 1;
             }
-            (suffix, _) => assert!(matches!(suffix, "" | "_sum"), "{line}"),
+            (suffix, _) => assert_matches!(suffix, "" | "_sum", "{line}"),
         }
     }
     assert!(histograms > 0 && text.ends_with('\n'));

@@ -1,7 +1,6 @@
 //! Offline data on real mounts: the commands, the API, and programs that wait.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::cli::json::compare;
 use crate::failure::reload::python;

@@ -1,7 +1,6 @@
 //! `check`, `scrub`, `print`, `tune` and `mkfs` on a device that fails each request in turn.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::faulty_device::{BURST, Fault, FaultyDevice, Request, sweep};
 use crate::process::{memory_dir, program};

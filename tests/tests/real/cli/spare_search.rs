@@ -1,7 +1,6 @@
 //! The search for the spare super block on an enlarged device whose first MiB is lost.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::faulty_device::{Fault, FaultyDevice, Request};
 use crate::loop_device::LoopDevice;

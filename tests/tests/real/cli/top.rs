@@ -1,7 +1,6 @@
 //! `outrider top`, the byte counters, and the paths in `status` and `locks`.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
 use crate::checksums::Site;

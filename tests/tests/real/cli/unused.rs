@@ -1,7 +1,6 @@
 //! The proof that no other node uses a volume, before `repair`, `tune` or `salvage` relies on it.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::loop_device::LoopDevice;
 use crate::namespace::unshared;

@@ -2,7 +2,6 @@
 //! reach it.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::volume::Volume;
 use outrider_hosted::fuse::Buffer;

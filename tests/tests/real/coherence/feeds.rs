@@ -1,7 +1,6 @@
 //! Queries on a mount: the change feeds, paths by inode number, `stat`, counters and locks.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
 use crate::volume::Volume;

@@ -1,7 +1,6 @@
 //! The kernel caches listings, and never lists what another mount has changed.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::requests::count;
 use crate::failure::restart::crash;

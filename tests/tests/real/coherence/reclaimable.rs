@@ -1,7 +1,6 @@
 //! The data cache in free memory, with a file that is larger than its locked areas.
 //!
 //! Needs root, /dev/fuse, and a host that does not take that memory back at once.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{program, until};
 use crate::volume::{Mount, Volume};

@@ -4,7 +4,6 @@
 //! avoid `fs::metadata`, which asks for the creation time and so costs one request for each inode.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::until;
 use crate::volume::Volume;

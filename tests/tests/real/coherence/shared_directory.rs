@@ -2,7 +2,6 @@
 //! state.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::until;
 use crate::volume::Volume;

@@ -1,7 +1,6 @@
 //! Many threads on one mount, whose requests overlap with the replies to others.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::is_alone;
 use crate::volume::Volume;

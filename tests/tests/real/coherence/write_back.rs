@@ -1,7 +1,6 @@
 //! Dirty pages of a mapping are written back in large requests when they are invalidated.
 //!
 //! Needs root, /dev/fuse, Python and Linux 6.16.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::needs::{Need, skip};
 use crate::process::is_linux_at_least;

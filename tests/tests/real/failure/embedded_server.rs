@@ -1,7 +1,6 @@
 //! Mounts with an embedded server: serving, unmounting in any order, kills, and invalid slots.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{is_alone, program, until};
 use crate::volume::{Mount, Volume};

@@ -1,6 +1,5 @@
 //! The locks of a server on its host: a user without access to the device cannot hold them, and
 //! they still exclude a second server, including a released one, which binds only a socket name.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::failure::exclusive_open::{is_free, made, mount, serve};
 use crate::namespace::unshared;
@@ -18,7 +17,7 @@ const STRANGER: [&str; 3] = ["--reuid=61234", "--regid=61234", "--clear-groups"]
 fn socket_names(process: &Process) -> Vec<String> {
     let open = fs::read_dir(format!("/proc/{}/fd", process.id())).unwrap();
     let open: Vec<_> = open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok()).collect();
-    let table = String::from_utf8_lossy(&fs::read("/proc/net/unix").unwrap()).into_owned();
+    let table = String::from_utf8_lossy_owned(fs::read("/proc/net/unix").unwrap());
     let own = table.lines().filter_map(|line| {
         let [_, _, _, _, kind, _, ino, name] = line.split_whitespace().collect::<Vec<_>>()[..]
         else {

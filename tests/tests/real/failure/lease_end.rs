@@ -4,7 +4,6 @@
 //! by the time that it accepts the call. Here strace makes it refuse, and the server is killed.
 //!
 //! Needs root, /dev/fuse, loop devices and strace.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::loop_device::LoopDevice;
 use crate::needs::skip;

@@ -1,7 +1,6 @@
 //! The mount process: signals, unmounting, and reports of lost changes.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
 use crate::needs::skip;

@@ -2,7 +2,6 @@
 //!
 //! The programs are Python interpreters, so that the test's own process has no file open on a mount
 //! that it pauses. Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::needs::Need;
 use crate::process::{Process, program, until};

@@ -8,6 +8,7 @@ use crate::needs::Need;
 use crate::process::{Process, copy_program, is_alone, program, until};
 use crate::volume::{Mount, Volume, await_restartable};
 use rustix::process::{Pid, Signal};
+use std::assert_matches;
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -117,7 +118,7 @@ fn reload_keeps_open_files_mappings_locks_and_waiters() {
     assert_reloads(&here.join("ours"));
 
     let contended = File::open(there.join("ours")).unwrap().try_lock();
-    assert!(matches!(contended, Err(TryLockError::WouldBlock)), "{contended:?}");
+    assert_matches!(contended, Err(TryLockError::WouldBlock), "{contended:?}");
     assert!(!python(TRY_LOCK, &there.join("mapped")).output().unwrap().status.success());
     assert_eq!(fs::read(there.join("mapped")).unwrap(), b"one...");
     mapper.close_stdin();

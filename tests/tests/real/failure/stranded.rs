@@ -1,7 +1,6 @@
 //! A mount that is killed together with its watchdog, while a thread waits in a notification.
 //!
 //! Needs root, /dev/fuse and Python.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::needs::Need;

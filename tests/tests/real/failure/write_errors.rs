@@ -1,7 +1,6 @@
 //! The device fails the writes of one mount. A file size limit on its process produces the errors.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::restart::crash;
 use crate::checksums::locate;

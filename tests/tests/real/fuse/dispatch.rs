@@ -2,7 +2,6 @@
 //! except for the network, the server and the on-disk metadata.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
 use crate::needs::{Need, skip};

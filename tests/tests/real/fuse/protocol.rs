@@ -1,7 +1,6 @@
 //! The FUSE protocol layer of `outrider-hosted`, serving the POSIX model to real processes.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
 use crate::needs::{Need, skip};

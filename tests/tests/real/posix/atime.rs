@@ -1,5 +1,4 @@
 //! Access times: kept with `relatime`, and not claimed without it.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{is_alone, program, until};
 use crate::volume::Volume;

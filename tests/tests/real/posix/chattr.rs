@@ -9,6 +9,7 @@ use rustix::fs::{
     FallocateFlags, IFlags, XattrFlags, fallocate, ioctl_getflags, ioctl_setflags, setxattr,
 };
 use rustix::io::Errno;
+use std::assert_matches;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt, chown};
@@ -24,7 +25,7 @@ pub(crate) fn chattr(path: &Path, flags: IFlags) -> Result<(), Errno> {
 fn done<const N: usize>(tried: [(&'static str, io::Result<()>); N]) -> Vec<&'static str> {
     for (name, result) in &tried {
         let error = result.as_ref().err().map(Errno::from_io_error);
-        assert!(matches!(error, None | Some(Some(Errno::PERM))), "{name}: {error:?}");
+        assert_matches!(error, None | Some(Some(Errno::PERM)), "{name}: {error:?}");
     }
     tried.into_iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| name).collect()
 }

@@ -2,7 +2,6 @@
 //!
 //! One process acts on both, because each mount treats the other's locks as foreign. Needs root and
 //! /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::needs::Need;
 use crate::process::{is_alone, program, until};

@@ -1,7 +1,6 @@
 //! Real mounts with many waiting requests, file locks and open files.
 //!
 //! Needs root and /dev/fuse.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::process::{Process, until};
 use crate::volume::Volume;

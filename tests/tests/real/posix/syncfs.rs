@@ -1,7 +1,6 @@
 //! Durability through syncfs(2) and umount(2), and the `fuseblk` mount that provides it.
 //!
 //! Needs root and /dev/fuse. No test calls sync(2), which would reach other tests' mounts.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
 use crate::needs::{Need, skip};

@@ -6,6 +6,7 @@ use crate::cli::json::compare;
 use crate::cli::offline_data::sh;
 use crate::clones::fill;
 use serde_json::{Value, json};
+use std::assert_matches;
 
 /// Creates or updates the replica of this name. Returns the name of its base.
 fn sync(site: &Site, name: &str) -> String {
@@ -84,7 +85,7 @@ fn base_is_reported_long_before_it_fills_the_volume_and_then_stays() {
     for deletion in ["true", "$O snapshot delete --wait one mine"] {
         site.sh(deletion);
         let found = warnings(&site);
-        assert!(matches!(&found[..], [it] if it.contains("\"old\" holds about 9")), "{found:?}");
+        assert_matches!(&found[..], [it] if it.contains("\"old\" holds about 9"), "{found:?}");
     }
     assert_eq!(status(&site)["state"], "healthy");
     site.sh(&format!(

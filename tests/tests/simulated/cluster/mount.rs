@@ -19,6 +19,7 @@ use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -370,7 +371,7 @@ fn signal_does_not_abort_short_request() {
     let id = mount.begin(&asked(&Op::Fsync { ino, handle, data_only: false }));
     assert_eq!(mount.ended_within(id, Duration::from_micros(200)), None);
     mount.interrupt(id);
-    assert!(matches!(mount.ended_within(id, Duration::from_secs(2)), Some(Ok(_))));
+    assert_matches!(mount.ended_within(id, Duration::from_secs(2)), Some(Ok(_)));
 }
 
 #[test]

@@ -20,6 +20,7 @@ use outrider_tests::model::mount_ops::{
 use outrider_tests::model::{Model, ModelRequest, User, name};
 use outrider_tests::sim::rng::{Chance, Rng};
 use outrider_tests::trials::trials;
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use zerocopy::IntoBytes;
 
@@ -520,7 +521,7 @@ impl<'m> Play<'m> {
     fn step(&mut self) {
         if let Some((mount, ended)) = self.world.step() {
             if ended.deleted {
-                assert!(matches!(ended.result, Ok(Reply::Count(0 | 1))), "{:?}", ended.result);
+                assert_matches!(ended.result, Ok(Reply::Count(0 | 1)), "{:?}", ended.result);
             } else {
                 self.used.remove(&ended.running.id);
                 self.compare(mount, ended);
@@ -1048,7 +1049,7 @@ fn a_create_that_waits_long_holds_only_its_own_locks() {
             break ended;
         }
     };
-    assert!(matches!(ended.result, Ok(Reply::Entry(_))), "{:?}", ended.result);
+    assert_matches!(ended.result, Ok(Reply::Entry(_)), "{:?}", ended.result);
     world.sync();
     assert_eq!(audit(&world, &[]), names + 3);
 }

@@ -33,6 +33,7 @@ use outrider_tests::sim::cluster::volume::formatted_without_redundancy;
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -370,7 +371,7 @@ fn truncated_device_is_refused() {
     let blocks = sample.volume.blocks();
     for short in [0, 1, 17, blocks / 2, blocks - 1] {
         let verified = Unverified::new(block).verify(SUPER_BLKNO, short);
-        assert!(matches!(verified, Err(SuperError::Truncated { .. })), "{short}: {verified:?}");
+        assert_matches!(verified, Err(SuperError::Truncated { .. }), "{short}: {verified:?}");
     }
 }
 
@@ -417,7 +418,7 @@ fn corrupt_volume_can_be_printed() {
         command.arg("print").arg(path).args(section).current_dir(dir.path());
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let ended = until(&format!("{context}: print ends"), || child.try_wait().unwrap());
-        assert!(matches!(ended.code(), Some(0 | 1)), "{context}: {section:?} {ended}");
+        assert_matches!(ended.code(), Some(0 | 1), "{context}: {section:?} {ended}");
         ended.success()
     };
     let sections: [&[&str]; 3] = [&[], &["manifest"], &["items"]];
@@ -517,8 +518,7 @@ fn forged_confirmation_blocks_service_until_forgotten() {
         let mut image = sample.image.clone();
         set_confirmed(&mut image, &sample.volume, Some(forged));
         let refused = refusal(&image, &sample.volume);
-        assert!(
-            matches!(refused, Some(Refusal::RootLost { confirmed, .. }) if confirmed == forged),
+        assert_matches!(refused, Some(Refusal::RootLost { confirmed, .. }) if confirmed == forged,
             "{refused:?}"
         );
         assert!(check(&image, &sample.volume).iter().any(is_stale));

@@ -27,7 +27,7 @@ struct Model {
 }
 
 fn require(holds: bool, what: &'static str) -> Result<(), &'static str> {
-    holds.then_some(()).ok_or(what)
+    holds.ok_or(what)
 }
 
 impl Model {

@@ -6,6 +6,7 @@ use super::{LIMITS, Node, Port, at, millis};
 use crate::net::{LeaseEvent, NetNotice, Stack};
 use crate::options::{Mac, Options};
 use crate::tests::arena;
+use core::assert_matches;
 use outrider_hal::Network;
 use proptest::prelude::{any, proptest};
 use smoltcp::wire::Ipv4Packet;
@@ -76,7 +77,7 @@ fn address_is_used_only_while_its_lease_lasts_and_never_changes() {
     assert!(client.stack.listen(at("10.0.0.5:7")).is_err());
     assert_eq!(client.run(Some(&[])), [LeaseEvent::Bound(lease)]);
     assert!(client.stack.listen(at("10.0.0.5:7")).is_ok());
-    assert!(matches!(client.run(Some(&[(OFFERED + 3, 6)]))[..], [LeaseEvent::Moved(_), ..]));
+    assert_matches!(client.run(Some(&[(OFFERED + 3, 6)]))[..], [LeaseEvent::Moved(_), ..]);
     assert!(client.stack.ip().interface().ip_addrs().is_empty());
 }
 

@@ -72,7 +72,7 @@ fn copy_sources(to: &Path) -> Result<(), Failure> {
 /// The value of a path in apt's configuration.
 fn apt_path(key: &str) -> Result<PathBuf, Failure> {
     let line = output("apt-config", Command::new("apt-config").args(["shell", "path", key]))?;
-    let path = line.trim().strip_prefix("path='").and_then(|path| path.strip_suffix('\''));
+    let path = line.trim().strip_circumfix("path='", '\'');
     path.map(PathBuf::from).ok_or_else(|| Failure(format!("apt's configuration has no {key}")))
 }
 

@@ -105,7 +105,7 @@ pub(super) fn follows_memory(bench: &Bench<'_>) -> Result<(), String> {
 }
 
 fn require(text: &str, part: &str) -> Result<(), String> {
-    text.contains(part).then_some(()).ok_or_else(|| format!("no '{part}' in:\n{text}"))
+    text.contains(part).ok_or_else(|| format!("no '{part}' in:\n{text}"))
 }
 
 /// The body of a page, once a socket is free for the request.

@@ -39,7 +39,7 @@ const PROGRAMS: &str = "OUTRIDER_PROGRAMS";
 const SEED: &str = "PROPTEST_RNG_SEED";
 
 /// On two slow cores, the CPU-bound lane hardly runs until the other lanes have ended.
-const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
+const TIME_LIMIT: Duration = Duration::from_hours(1);
 
 /// A test program.
 #[derive(Debug)]
@@ -224,7 +224,7 @@ fn run_within(command: &mut Command, limit: Duration) -> io::Result<Ended> {
         // Not waited for: a process that is blocked on a FUSE mount may never exit.
         child.kill()?;
     }
-    let printed = String::from_utf8_lossy(&fs::read(output.path())?).into_owned();
+    let printed = String::from_utf8_lossy_owned(fs::read(output.path())?);
     Ok(Ended { status, printed, growth })
 }
 
@@ -258,7 +258,7 @@ impl Listing {
             let has_passed = durations::result(line).is_some_and(|(_, result)| result == "ok");
             return (!has_passed).then(|| line.to_owned());
         }
-        let test = line.strip_prefix("---- ").and_then(|rest| rest.strip_suffix(" stdout ----"));
+        let test = line.strip_circumfix("---- ", " stdout ----");
         if let Some(test) = test {
             self.test = Some(test.to_owned());
         } else if line.starts_with("counted: ") {

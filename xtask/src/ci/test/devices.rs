@@ -44,7 +44,7 @@ pub(super) fn refuses_a_copy(bench: &Bench<'_>) -> Result<(), String> {
             expect(guest, STATUS_FAILURE, &["may be a copy of the corrupt volume"])?;
         }
     }
-    (modified()? == before).then_some(()).ok_or("the copy was written to".into())
+    (modified()? == before).ok_or("the copy was written to".into())
 }
 
 /// Every valid device works, and one that is skipped is named.

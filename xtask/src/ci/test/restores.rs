@@ -31,7 +31,7 @@ pub(super) fn survives_a_migration_and_stops_after_a_revert(
     let before = fixture.run("print")?;
     let reverted = load(bench, &fixture, &setup, &state)?;
     expect(reverted, STATUS_FAILURE, &["outrider: this server's memory is older than the volume"])?;
-    (fixture.run("print")? == before).then_some(()).ok_or("the volume has changed")?;
+    (fixture.run("print")? == before).ok_or("the volume has changed")?;
     fixture.check()
 }
 

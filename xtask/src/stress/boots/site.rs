@@ -147,7 +147,7 @@ impl Site<'_> {
             let is_done = output("sh", host.command("sh").args(["-c", script])).is_ok();
             (is_done || self.interrupt.is_requested()).then_some(is_done)
         };
-        (until(TIMEOUT, attempt) == Some(true)).then_some(()).ok_or(format!("this fails: {script}"))
+        (until(TIMEOUT, attempt) == Some(true)).ok_or(format!("this fails: {script}"))
     }
 
     /// Checks the volume.

@@ -15,6 +15,7 @@ use crate::lsm::tests::{Items, KEYS, Model, compact, key, random_policy};
 use crate::lsm::window::WindowLimits;
 use crate::node::More;
 use crate::rng::Rng;
+use core::assert_matches;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::vec::Vec;
@@ -253,7 +254,7 @@ impl Mount {
         match event {
             ReaderEvent::Filled { range } => self.on_end(&range),
             ReaderEvent::Failed { at, range, error } => {
-                assert!(matches!(error, Error::Io { .. }), "unexpected corruption: {error:?}");
+                assert_matches!(error, Error::Io { .. }, "unexpected corruption: {error:?}");
                 assert!(self.bench.read_errors > 0 && range.contains(&at));
                 self.totals.io_failures += 1;
                 self.tasks.retain(|task| task.wait != Wait::Fill(at));

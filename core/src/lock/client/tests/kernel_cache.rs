@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::lock::client::kernel_cache::{BRIEF, HOLD_TIME_MIN};
+use core::assert_matches;
 
 const TTL: Duration = Duration::from_millis(1000);
 
@@ -51,7 +52,7 @@ fn lock_serves_readers_until_invalidation_completes() {
     let soon = now.plus(TTL / 2);
     assert_eq!(pass(&mut client, soon), (soon, None));
     let asked = client.acquire(soon, OpId(1), name(), Mode::Read, Class::Ordinary);
-    assert!(matches!(asked, Ok(Acquired::Held { .. })), "the invalidation may wait for it");
+    assert_matches!(asked, Ok(Acquired::Held { .. }), "the invalidation may wait for it");
     let ttl = client.grant_ttl(soon, &name());
     assert_eq!(ttl, Duration::ZERO, "the lock is contended");
     client.invalidated(soon, &invalidation);

@@ -153,7 +153,7 @@ impl Readers {
             advance(node.size.saturating_sub(shown.get()));
             result.get_or_init(|| was_offline.map(drop));
             let leave = |threads: usize| (threads > self.threads_wanted()).then(|| threads - 1);
-            if self.threads.fetch_update(SeqCst, SeqCst, leave).is_ok() {
+            if self.threads.try_update(SeqCst, SeqCst, leave).is_ok() {
                 return;
             }
         }
@@ -235,7 +235,7 @@ fn answer(node: &Node) -> api::Result<Option<Result<(), String>>> {
     Ok(Some(match owner::get(&file, RELEASE_ANSWER)? {
         Some(reason) => {
             owner::remove(&file, RELEASE_ANSWER)?;
-            Err(String::from_utf8_lossy(&reason).into_owned())
+            Err(String::from_utf8_lossy_owned(reason))
         }
         None if owner::versions(&file)?.online_blocks == 0 => Ok(()),
         None => Err("it is online again; try again when it is not in use".into()),

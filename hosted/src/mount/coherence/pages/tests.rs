@@ -8,6 +8,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{LockName, Mode};
+use std::assert_matches;
 
 const FILE: Ino = Ino(2000);
 const READER: u32 = 77;
@@ -55,15 +56,16 @@ fn invalidation_skips_blocked_reads_and_completes_once() {
     assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
     read(pages, 1, 0);
     complete(pages, 1);
-    assert!(
-        matches!(start_invalidation(pages, Mode::Read), Action::Invalidated(_)),
+    assert_matches!(
+        start_invalidation(pages, Mode::Read),
+        Action::Invalidated(_),
         "nothing was stored"
     );
     let id = attempted(&[start_invalidation(pages, Mode::Null)]);
     assert_eq!(pages.attempt(id).unwrap().ranges, [ALL]);
     assert_eq!(attempted(&read(pages, 2, 3)), id);
     assert_eq!(pages.attempt(id).unwrap().ranges, [0..3 * CHUNK, 4 * CHUNK..ALL.end]);
-    assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Invalidated(_))));
+    assert_matches!(pages.finish_attempt(id, FILE), Some(Action::Invalidated(_)));
     complete(pages, 2);
     assert!(
         pages.finish_attempt(id, FILE).is_none() && pages.cached.has(FILE),
@@ -81,10 +83,10 @@ fn no_page_that_can_be_dirty_is_cached_while_a_write_bypasses_it() {
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
     let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: None };
     assert!(enqueue(pages, 2, write).is_empty() && read(pages, 3, 0).is_empty());
-    assert!(matches!(read(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)]), "other pages");
+    assert_matches!(read(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)], "other pages");
     let id = attempted(&complete(pages, 1));
-    assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Submit(RequestId(2), _))));
-    assert!(matches!(complete(pages, 2)[..], [Action::Submit(RequestId(3), _)]));
+    assert_matches!(pages.finish_attempt(id, FILE), Some(Action::Submit(RequestId(2), _)));
+    assert_matches!(complete(pages, 2)[..], [Action::Submit(RequestId(3), _)]);
 }
 
 /// Returns whether a page read passes a write that waits in the client.
@@ -94,7 +96,7 @@ fn clean_page_is_read_beside_a_write() -> bool {
     open(pages, 2, OpenAccess::Append);
     let (handle, at) = (Handle(2), WriteAt::End);
     let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: None };
-    assert!(matches!(enqueue(pages, 1, write)[..], [Action::Submit(..)]));
+    assert_matches!(enqueue(pages, 1, write)[..], [Action::Submit(..)]);
     assert_eq!(pages.stale_after_write(FILE, RequestId(1)), None);
     if read(pages, 2, 0).is_empty() {
         return false;

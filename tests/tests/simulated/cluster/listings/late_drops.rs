@@ -10,6 +10,7 @@ use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hosted::fuse::{Caching, Details};
 use outrider_hosted::mount::coherence::{Action, Outcome, PagePolicy, Tracked};
 use outrider_hosted::mount::continuity::Record;
+use std::assert_matches;
 use std::cell::RefCell;
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -41,7 +42,7 @@ impl Host {
         let (name, excluded) = (LockName::inode(DIR), Exclusions::NONE);
         let last = Invalidation { name, number: 1, includes_entries: false, pages: None, excluded };
         let mut actions = self.run(self.coherence.start_invalidation(last).remove(0));
-        assert!(matches!(actions[..], [Action::Run(_), Action::Invalidated(_)]));
+        assert_matches!(actions[..], [Action::Run(_), Action::Invalidated(_)]);
         actions.remove(0)
     }
 
@@ -84,7 +85,7 @@ fn no_listing_begins_until_late_pages_are_dropped() {
         let [(_, is_held), (killed, _)] = [1, 2].map(|id| host.getattr(id, DIR));
         assert!(is_held && host.coherence.withdraw(RequestId(2), &killed));
         assert_eq!(host.attribute_ttl(), Duration::ZERO);
-        assert!(matches!(host.run(drop_pages)[..], [Action::Submit(RequestId(1), _)]));
+        assert_matches!(host.run(drop_pages)[..], [Action::Submit(RequestId(1), _)]);
         assert_eq!((host.getattr(3, DIR).1, host.attribute_ttl()), (false, TTL));
     }
 }

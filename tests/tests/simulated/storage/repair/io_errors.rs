@@ -78,7 +78,7 @@ fn fail_each_request(
 }
 
 pub(super) fn require(holds: bool, what: impl std::fmt::Debug) -> Result<(), String> {
-    holds.then_some(()).ok_or_else(|| format!("{what:?}"))
+    holds.ok_or_else(|| format!("{what:?}"))
 }
 
 /// Fails unless the tool had a reason to stop, and says truly whether it has written.

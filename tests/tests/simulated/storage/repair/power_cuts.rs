@@ -19,6 +19,7 @@ use outrider_tests::fixtures::volumes::{Draft, Tree, VOLUME_BLOCKS, root_at};
 use outrider_tests::sim::cluster::volume::{formatted, formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::trials::trials;
+use std::assert_matches;
 use std::rc::Rc;
 
 const BOUNDS: Bounds = Bounds { exhaustive_max: 3, few: 1, torn_max: 2, tears: &[0x01, 0xfe] };
@@ -102,7 +103,7 @@ fn revert_gives_the_old_bytes_after_any_power_cut() {
     cut_each_write(&reverted.recording, |_, image| {
         let mut disk = Disk::new(&image);
         disk.repair().map_err(|error| error.to_string())?;
-        (contents(&disk.image) == expected).then_some(()).ok_or("the result differs".to_owned())
+        (contents(&disk.image) == expected).ok_or("the result differs".to_owned())
     })
     .unwrap();
 }
@@ -147,7 +148,7 @@ fn revert_refuses_what_does_not_fit() {
             served.write(*blkno, Rc::clone(data));
         }
     }
-    assert!(matches!(refusal(&served, &file), Some(Error::Changed(_))));
+    assert_matches!(refusal(&served, &file), Some(Error::Changed(_)));
     assert_eq!(refusal(&disk.image, &file), None);
 }
 
@@ -182,7 +183,7 @@ fn interrupted_enabling_of_redundancy_opens_and_completes() {
             && runs(&disk.image).iter().all(|(_, run)| run.stripe().is_some())
             && check(&disk.image, &after).is_empty()
             && contents(&disk.image) == expected;
-        is_complete.then_some(()).ok_or("the second run does not complete it".to_owned())
+        is_complete.ok_or("the second run does not complete it".to_owned())
     })
     .unwrap();
 }

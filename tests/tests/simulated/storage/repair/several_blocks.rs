@@ -220,7 +220,7 @@ pub(super) fn closing_survives_power_cuts() -> Result<(), String> {
     cut_each_write(&whole.recording, |_, image| {
         let mut disk = Disk::new(&image);
         let is_closed = disk.repair().map_err(|error| error.to_string())?.is_closed;
-        is_closed.then_some(()).ok_or("the volume is open".to_owned())
+        is_closed.ok_or("the volume is open".to_owned())
     })
 }
 

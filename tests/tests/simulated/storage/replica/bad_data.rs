@@ -12,6 +12,7 @@ use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
 use outrider_repair::replica::{
     Difference, Error, Files, Fix, Start, SyncOptions, Verified, VerifyOptions,
 };
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -185,7 +186,7 @@ fn bad_metadata_of_the_source_is_healed_on_the_way_or_fails_the_update() {
         healed.iter_mut().for_each(|site| site.follows().unwrap());
         let mut lost = site.clone();
         lost.source.spoil([first, second]);
-        assert!(matches!(lost.sync(), Err(Error::SourceCorrupt(at)) if at.0 == first));
+        assert_matches!(lost.sync(), Err(Error::SourceCorrupt(at)) if at.0 == first);
         lost.is_current().unwrap();
     }
 }

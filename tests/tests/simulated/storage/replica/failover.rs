@@ -13,6 +13,7 @@ use outrider_repair::replica::{
 use outrider_repair::{Memory, Options, Overlay};
 use outrider_tests::scenario::scripted::snapshots::history::History;
 use outrider_tests::sim::disk_image::DiskImage;
+use std::assert_matches;
 
 fn demoted(source: &mut Source, may_discard: bool) -> DiskImage {
     let mut disk = Disk::new(&source.image);
@@ -53,7 +54,7 @@ fn old_site_follows_the_promoted_replica_without_a_full_copy() {
         let (mut history, mut site, _) = failed_over(seed, seed == 0);
         assert_eq!(site.sync(), Err(Error::OtherKey));
         if seed == 1 {
-            assert!(matches!(site.sync_with(rebase(false)), Err(Error::WouldDiscard { .. })));
+            assert_matches!(site.sync_with(rebase(false)), Err(Error::WouldDiscard { .. }));
         }
         site.sync_with(rebase(seed == 1)).unwrap();
         assert!(site.bytes < 150 * BLOCK_BYTES, "{}", site.bytes);

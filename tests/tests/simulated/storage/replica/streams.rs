@@ -7,6 +7,7 @@ use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::{Block, BlockNo};
 use outrider_repair::replica::{BODY_BYTES_MAX, Error, Server, SyncOptions};
 use outrider_tests::sim::cluster::volume::volume;
+use std::assert_matches;
 use std::rc::Rc;
 
 const HASH_BYTES: usize = 16;
@@ -92,7 +93,7 @@ fn update_fails_at_any_changed_lost_or_misplaced_frame_and_can_be_repeated() {
                     frame.clone_from(&other);
                 }
             });
-            assert!(matches!(result, Err(Error::Pipe(_) | Error::Malformed(_))), "{result:?}");
+            assert_matches!(result, Err(Error::Pipe(_) | Error::Malformed(_)), "{result:?}");
             assert!(site.complete(&site.replica).unwrap().base().is_some());
             site.follows().unwrap();
         }
@@ -133,7 +134,7 @@ fn source_refuses_what_no_replica_needs() {
         assert_eq!(ask(&mut source, &request).map(|it| it[0]), refused);
     }
     for request in [compare(300, 0), compare(300, 257), vec![], vec![4; BODY_BYTES_MAX + 1]] {
-        assert!(matches!(ask(&mut source, &request), Err(Error::Malformed(_))));
+        assert_matches!(ask(&mut source, &request), Err(Error::Malformed(_)));
     }
     let last = *source.spare.back().unwrap();
     source.spare.extend([1, 2].map(|more| Snapshot { era: Era(last.era.0 + more), ..last }));

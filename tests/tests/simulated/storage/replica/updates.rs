@@ -16,6 +16,7 @@ use outrider_tests::sim::cluster::volume::{formatted, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;
+use std::assert_matches;
 use std::rc::Rc;
 
 pub(super) const AGAIN: SyncOptions =
@@ -196,7 +197,7 @@ fn wrong_sources_and_devices_are_refused_without_a_write() {
     assert_eq!(refusal(&|it| it.replica = spoiled(&it.replica, states)), Error::LostState);
     let mut xfs = Block::ZERO;
     xfs.0[..4].copy_from_slice(b"XFSB");
-    assert!(matches!(refusal(&|it| it.replica.write(0, Rc::new(xfs.clone()))), Error::Foreign(_)));
+    assert_matches!(refusal(&|it| it.replica.write(0, Rc::new(xfs.clone()))), Error::Foreign(_));
     assert!(Replica::open(&mut Disk::new(&formatted(1).0)).unwrap().is_none());
     assert!(volume(&site.replica).is_none() && Disk::new(&site.replica).repair().is_err());
 }
@@ -210,7 +211,7 @@ fn new_start_keeps_the_state_until_the_source_has_a_snapshot() {
     assert_eq!(site.sync_with(AGAIN), Err(Error::Itself));
     site.source.image = tuned(&source, &changes);
     site.source.spare.clear();
-    assert!(matches!(site.sync_with(AGAIN), Err(Error::Refused(_))));
+    assert_matches!(site.sync_with(AGAIN), Err(Error::Refused(_)));
     let after = site.complete(&site.replica).unwrap();
     assert_eq!(after.listed(), before.listed());
     assert_eq!(after.record().source_key, before.record().source_key);
