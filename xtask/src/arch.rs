@@ -15,14 +15,14 @@ const LIBC: Tool =
 /// It runs single programs, and registers nothing with the kernel.
 const EMULATOR: Tool = Tool { program: "qemu-aarch64", package: "qemu-user" };
 
-/// A processor, with the compiler for it.
+/// A processor.
 #[derive(Debug, Default)]
 pub(crate) enum Arch {
     /// That of this machine.
     #[default]
     Native,
-    /// With this `rustc`, if the usual one has no standard library for arm64.
-    Arm64(Option<PathBuf>),
+    /// arm64, by a cross compiler.
+    Arm64,
 }
 
 impl Arch {
@@ -31,21 +31,22 @@ impl Arch {
         if env::consts::ARCH == "aarch64" {
             return Ok(Arch::Native);
         }
-        tools.need_all(&[GCC, LIBC, EMULATOR])?;
         let mut rustc = Command::new("rustc");
         let dir = output("rustc", rustc.args(["--print", "target-libdir", "--target", TRIPLE]))?;
-        if Path::new(dir.trim()).is_dir() {
-            return Ok(Arch::Arm64(None));
+        if !Path::new(dir.trim()).is_dir() {
+            return Err(Failure(format!(
+                "Rust's standard library for arm64 is missing; run rustup target add {TRIPLE}"
+            )));
         }
-        let missing = |why| Failure(format!("{why}; or run rustup target add {TRIPLE}"));
-        tools.rustc_for_arm64().map(|rustc| Arch::Arm64(Some(rustc))).map_err(missing)
+        tools.need_all(&[GCC, LIBC, EMULATOR])?;
+        Ok(Arch::Arm64)
     }
 
     /// Its name in Rust, in RPM and in `uname -m`.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Arch::Native => env::consts::ARCH,
-            Arch::Arm64(_) => "aarch64",
+            Arch::Arm64 => "aarch64",
         }
     }
 
@@ -54,27 +55,26 @@ impl Arch {
         let mut dpkg = Command::new("dpkg");
         match self {
             Arch::Native => Ok(output("dpkg", dpkg.arg("--print-architecture"))?.trim().into()),
-            Arch::Arm64(_) => Ok("arm64".into()),
+            Arch::Arm64 => Ok("arm64".into()),
         }
     }
 
-    /// The directory of its builds. Another compiler must not replace this machine's build scripts.
+    /// The directory of its builds.
     pub(crate) fn dir(&self) -> PathBuf {
         match self {
             Arch::Native => target(),
-            Arch::Arm64(_) => target().join("arm64"),
+            Arch::Arm64 => target().join("arm64"),
         }
     }
 
     /// A command of cargo that builds for it.
     pub(crate) fn cargo(&self) -> Command {
         let mut cargo = cargo();
-        if let Arch::Arm64(rustc) = self {
+        if let Arch::Arm64 = self {
             let variable = format!("CARGO_TARGET_{}", TRIPLE.to_uppercase().replace('-', "_"));
             cargo.env("CARGO_BUILD_TARGET", TRIPLE).env("CARGO_TARGET_DIR", self.dir());
             cargo.env(format!("{variable}_LINKER"), GCC.program);
             cargo.env(format!("{variable}_RUNNER"), format!("{} -L {LIBRARIES}", EMULATOR.program));
-            cargo.envs(rustc.iter().map(|rustc| ("RUSTC", rustc)));
         }
         cargo
     }
@@ -83,7 +83,7 @@ impl Arch {
     pub(crate) fn build(&self, profile: Profile, program: &str) -> Result<PathBuf, Failure> {
         match self {
             Arch::Native => profile.build(program),
-            Arch::Arm64(_) => self.executable("build", profile.name(), &["--bin", program]),
+            Arch::Arm64 => self.executable("build", profile.name(), &["--bin", program]),
         }
     }
 
@@ -113,7 +113,7 @@ impl Arch {
 
     /// A command that runs one of its programs on this machine.
     pub(crate) fn command(&self, program: &Path) -> Command {
-        let Arch::Arm64(_) = self else { return Command::new(program) };
+        let Arch::Arm64 = self else { return Command::new(program) };
         let mut emulator = Command::new(EMULATOR.program);
         emulator.args(["-L", LIBRARIES]).arg(program);
         emulator
@@ -121,14 +121,14 @@ impl Arch {
 
     /// The directory of its shared libraries, unless they are this machine's.
     pub(crate) fn libraries(&self) -> Option<String> {
-        matches!(self, Arch::Arm64(_)).then(|| format!("{LIBRARIES}/lib"))
+        matches!(self, Arch::Arm64).then(|| format!("{LIBRARIES}/lib"))
     }
 
     /// The command `strip` for its programs.
     pub(crate) fn strip(&self) -> Command {
         Command::new(match self {
             Arch::Native => "strip",
-            Arch::Arm64(_) => "aarch64-linux-gnu-strip",
+            Arch::Arm64 => "aarch64-linux-gnu-strip",
         })
     }
 }

@@ -236,18 +236,6 @@ impl Tools {
         self.need(&FUSERMOUNT)
     }
 
-    /// Debian's `rustc` with its standard library for arm64, which is unpacked if necessary.
-    pub(crate) fn rustc_for_arm64(&self) -> Result<PathBuf, Failure> {
-        let rustc = apt::wrappers().join(apt::RUSTC_FOR_ARM64);
-        if !rustc.exists() {
-            if !self.may_install || find("apt-get").is_none() {
-                return Err(Failure(format!("Rust for arm64 needs apt, without {NO_INSTALL}")));
-            }
-            apt::unpack_rustc_for_arm64()?;
-        }
-        Ok(rustc)
-    }
-
     /// Installs the tool if necessary. Returns `false` if it is unavailable.
     pub(crate) fn have(&self, tool: &Tool) -> bool {
         self.provide([tool]).is_empty()

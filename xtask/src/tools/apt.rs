@@ -132,44 +132,8 @@ fn has_consent() -> Result<bool, Failure> {
     Ok(length > 0 && ["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
-/// The name of the wrapper that [`unpack_rustc_for_arm64`] writes.
-pub(super) const RUSTC_FOR_ARM64: &str = "rustc-for-arm64";
-
-/// Unpacks Debian 12's recent compiler, which conflicts with rustup, and its library for arm64.
-pub(super) fn unpack_rustc_for_arm64() -> Result<(), Failure> {
-    const RUSTC: Tool = Tool { program: "rustc", package: "rustc-web" };
-    const LIBRARY: &str = "libstd-rust-web-dev";
-    // With lists of its own, apt learns of arm64 only for these commands.
-    let lists = tempfile::tempdir().map_err(Failure::new)?;
-    fs::create_dir(lists.path().join("partial")).map_err(Failure::new)?;
-    let options = [
-        format!("-oDir::State::lists={}", lists.path().display()),
-        "-oAPT::Architectures::=arm64".into(),
-        "-oAPT::Sandbox::User=root".into(),
-        "-oDir::Cache::pkgcache=".into(),
-        "-oDir::Cache::srcpkgcache=".into(),
-    ];
-    if let Err(failure) =
-        succeed("apt-get update", apt_get().args(&options).args(["-qq", "update"]))
-    {
-        eprintln!("xtask: {failure}");
-    }
-    let mut simulate = install_command(&[&RUSTC]);
-    let mut plan = Plan::parse(&output("apt-get", simulate.args(&options).arg("--simulate"))?);
-    let library = plan.installs.iter().find(|(name, _)| name == LIBRARY).cloned();
-    let (_, version) =
-        library.ok_or_else(|| Failure(format!("apt would not install {LIBRARY}")))?;
-    plan.installs.push((format!("{LIBRARY}:arm64"), version));
-    eprintln!("xtask: packages to unpack in {}: {}", unpacked().display(), plan.names());
-    if !has_consent()? {
-        return Err(Failure::new("Rust for arm64 is required"));
-    }
-    extract(&plan, &options)?;
-    write(&wrappers().join(RUSTC_FOR_ARM64), wrapper(&RUSTC, "usr/bin"), 0o755)
-}
-
-/// Downloads the plan's packages with these options of apt, and extracts their files.
-fn extract(plan: &Plan, options: &[String]) -> Result<(), Failure> {
+/// Downloads the plan's packages, and extracts their files.
+fn extract(plan: &Plan) -> Result<(), Failure> {
     let root = unpacked();
     let failed = |error| Failure::at(&root, error);
     fs::create_dir_all(&root).map_err(failed)?;
@@ -179,7 +143,7 @@ fn extract(plan: &Plan, options: &[String]) -> Result<(), Failure> {
         output("chown", Command::new("chown").arg("_apt").arg(downloads.path()))?;
     }
     let mut download = apt_get();
-    download.current_dir(&downloads).args(options).args(["-qq", "download"]);
+    download.current_dir(&downloads).args(["-qq", "download"]);
     download.args(plan.installs.iter().map(|(name, version)| format!("{name}={version}")));
     succeed("apt-get download", &mut download)?;
     for package in fs::read_dir(&downloads).map_err(failed)? {
@@ -190,7 +154,7 @@ fn extract(plan: &Plan, options: &[String]) -> Result<(), Failure> {
 }
 
 fn unpack(tool: &Tool, plan: &Plan) -> Result<(), Failure> {
-    extract(plan, &[])?;
+    extract(plan)?;
     if Path::new(tool.program).is_absolute() {
         return Ok(());
     }
