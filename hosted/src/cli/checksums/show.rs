@@ -129,7 +129,9 @@ fn examine(
         return Ok(());
     }
     let mut last_failed = None;
-    for below in WalkDir::new(top).min_depth(1).same_file_system(true).sort_by_file_name() {
+    // Without a limit, a deep tree would need a descriptor for each level.
+    let walk = WalkDir::new(top).max_open(10).min_depth(1).same_file_system(true);
+    for below in walk.sort_by_file_name() {
         let (path, examined) = match below {
             Ok(it) if !it.file_type().is_file() && !it.file_type().is_dir() => continue,
             Ok(it) => (it.path().to_owned(), Entry::read(&volume, it.path())),
