@@ -78,23 +78,21 @@ mod switch {
     }
 }
 
-#[cfg(any(test, all(debug_assertions, unix)))]
-pub use switch::activate;
-#[cfg(any(test, all(debug_assertions, unix)))]
-pub use switch::is_active;
-#[cfg(any(test, all(debug_assertions, unix)))]
-pub use switch::is_any_active;
+cfg_select! {
+    any(test, all(debug_assertions, unix)) => {
+        pub use switch::{activate, is_active, is_any_active};
+    }
+    _ => {
+        /// Always false: this build has no mutants.
+        #[must_use]
+        pub const fn is_any_active() -> bool {
+            false
+        }
 
-/// Always false: this build has no mutants.
-#[cfg(not(any(test, all(debug_assertions, unix))))]
-#[must_use]
-pub const fn is_any_active() -> bool {
-    false
-}
-
-/// Always false: this build has no mutants.
-#[cfg(not(any(test, all(debug_assertions, unix))))]
-#[must_use]
-pub const fn is_active(_: Mutant) -> bool {
-    false
+        /// Always false: this build has no mutants.
+        #[must_use]
+        pub const fn is_active(_: Mutant) -> bool {
+            false
+        }
+    }
 }

@@ -177,7 +177,7 @@ pub(crate) fn start_stream() -> bool {
     serial::TRACE.init();
     let mut header = heapless::String::<96>::new();
     // The zero makes the line a frame of its own, which other decoders skip.
-    write!(header, "trace: image {}\n\0", Hex(build_id())).expect("a build id has 20 bytes");
+    write!(header, "trace: image {}\n\0", hex(build_id())).expect("a build id has 20 bytes");
     let mut pending = Deque::new();
     header.bytes().for_each(|byte| pending.push_back(byte).expect("shorter than a frame"));
     *STREAM.lock() = Some(pending);
@@ -227,12 +227,12 @@ pub(crate) fn dump() {
     }
     let Some(ring) = RING.try_lock() else { return };
     serial::flush();
-    say!("trace: image {}", Hex(build_id()));
+    say!("trace: image {}", hex(build_id()));
     let mut bytes = ring.contents().peekable();
     while bytes.peek().is_some() {
         let line: heapless::Vec<u8, DUMP_LINE_BYTES> =
             bytes.by_ref().take(DUMP_LINE_BYTES).collect();
-        say!("trace: {}", Hex(&line));
+        say!("trace: {}", hex(&line));
     }
     say!("trace: end");
 }
@@ -251,10 +251,6 @@ fn build_id() -> &'static [u8] {
     note.get(NOTE_HEADER_BYTES..).unwrap_or_default()
 }
 
-struct Hex<'a>(&'a [u8]);
-
-impl fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
+fn hex(bytes: &[u8]) -> impl fmt::Display {
+    fmt::from_fn(move |f| bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}")))
 }

@@ -132,9 +132,9 @@ impl Walk {
     /// Begins after the last inode of a path from the root.
     fn after(tree: &mut Tree<'_>, order: Order, path: &[Ino], depth: usize) -> Result<Walk> {
         let mut stack = Vec::new();
-        for pair in path.windows(2).skip(depth) {
-            let entries = tree.list(pair[0], order)?;
-            let at = entries.iter().position(|(ino, _)| *ino == pair[1]);
+        for &[dir, child] in path.array_windows().skip(depth) {
+            let entries = tree.list(dir, order)?;
+            let at = entries.iter().position(|(ino, _)| *ino == child);
             let next = at.map_or(entries.len(), |at| at + 1);
             stack.push((entries, next));
         }

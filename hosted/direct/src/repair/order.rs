@@ -57,8 +57,8 @@ pub(crate) fn settle(
     sort(runs);
     let is_placed =
         |run: &Run| run.level == run.level_max && (run.level > 0 || run.order.is_some());
-    let clash = |two: &[Run]| two[0].age() == two[1].age() && two[0].range.overlaps(&two[1].range);
-    if runs.iter().all(is_placed) && !runs.windows(2).any(clash) {
+    let clash = |[a, b]: &[Run; 2]| a.age() == b.age() && a.range.overlaps(&b.range);
+    if runs.iter().all(is_placed) && !runs.array_windows().any(clash) {
         return Ok(());
     }
     let pairs = overlapping(runs);

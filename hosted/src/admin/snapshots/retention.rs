@@ -80,7 +80,7 @@ fn kept_hours(hours: &[i64], mut left: u8) -> (usize, i64) {
     // One gap may be a jump, but gaps in a row are the schedule.
     let is_regular_gap = |at: usize| {
         let around = &hours[at.saturating_sub(1)..hours.len().min(at + 3)];
-        around.len() > 2 && around.windows(2).all(|pair| GAP_HOURS.contains(&(pair[1] - pair[0])))
+        around.len() > 2 && around.array_windows().all(|[a, b]| GAP_HOURS.contains(&(b - a)))
     };
 
     let mut end = hours.len();

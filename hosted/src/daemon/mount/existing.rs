@@ -69,9 +69,9 @@ fn options_of(mount: &MountEntry) -> Option<MountOptions> {
 pub(crate) fn option_list(mount: &MountEntry) -> Option<String> {
     let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
     let arguments = Process::listed(pid).arguments();
-    let lists = arguments.windows(2).filter_map(|pair| match pair[0].as_str() {
-        "-o" => Some(pair[1].as_str()),
-        _ => pair[1].strip_prefix("-o").filter(|list| !list.is_empty()),
+    let lists = arguments.array_windows().filter_map(|[before, word]| match before.as_str() {
+        "-o" => Some(word.as_str()),
+        _ => word.strip_prefix("-o").filter(|list| !list.is_empty()),
     });
     let implied = arguments.get(1).filter(|command| *command == "salvage").map(|_| "ro,snapshot");
     Some(lists.chain(implied).collect::<Vec<_>>().join(","))
