@@ -157,6 +157,12 @@ groups:
         annotations:
           summary: "A mount on this host is dead, hung or evicted, or has lost open files."
           remedy: "Mount it again, or restart the programs that have lost files."
+      - alert: OutriderMountNotRejoined
+        expr: outrider_condition{condition="mount-not-rejoined"} > 0
+        for: 2m
+        annotations:
+          summary: "A mount on this host was evicted and has not rejoined, so its calls wait."
+          remedy: "See what its log says that it waits for, or abort it and mount it again."
       - alert: OutriderMountMissing
         expr: outrider_condition{condition="mount-missing"} > 0
         for: 5m

@@ -29,6 +29,8 @@ pub(crate) enum MountHealth {
     /// locks, its open files that were lost in an eviction, its exports, those that fail, its
     /// checksum errors, and the locked and the reclaimable bytes of its data cache.
     Responsive {
+        /// Its client was evicted or has withdrawn, and no server has admitted the next one yet.
+        is_rejoining: bool,
         held: u64,
         awaited: u64,
         lost: u64,
@@ -121,6 +123,16 @@ impl MountHealth {
         ];
         let (exports, failed_exports) = (sum("exports."), failing.into_iter().map(sum).sum());
         let cached = ["cache_bytes.locked ", "cache_bytes.reclaimable "].map(sum);
-        MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt, cached }
+        let has_been_evicted = count("mount.evictions ").is_some_and(|evictions| evictions > 0);
+        MountHealth::Responsive {
+            is_rejoining: has_been_evicted && counters.starts_with("state.joining "),
+            held,
+            awaited,
+            lost,
+            exports,
+            failed_exports,
+            corrupt,
+            cached,
+        }
     }
 }

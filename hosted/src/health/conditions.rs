@@ -184,6 +184,14 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(|seen, _| mounts::broken(seen)),
     },
     Condition {
+        name: "mount-not-rejoined",
+        severity: Severity::Degraded,
+        summary: "A mount on this host was evicted and has not rejoined, so its calls wait.",
+        remedy: "See what its log says that it waits for, or abort it and mount it again.",
+        alert: Alert::AfterMinutes(2),
+        check: WithLeader(|seen, _| mounts::not_rejoined(seen)),
+    },
+    Condition {
         name: "mount-missing",
         severity: Severity::Degraded,
         summary: "A mount in the fstab of this host is absent.",

@@ -44,6 +44,22 @@ pub(super) fn broken(observations: &Observations<'_>) -> Vec<String> {
     observations.mounts_here.iter().filter_map(describe).collect()
 }
 
+/// Local mounts that have lost their client, and have no new one yet. The leader knows nothing of
+/// them once the old client has said farewell.
+pub(super) fn not_rejoined(observations: &Observations<'_>) -> Vec<String> {
+    let is_rejoining = |mount: &&LocalMount| {
+        matches!(mount.health, MountHealth::Responsive { is_rejoining: true, .. })
+    };
+    let describe = |mount: &LocalMount| {
+        let at = mount.at.display();
+        format!(
+            "the mount at {at} was evicted and has not rejoined, so all its calls wait; if that \
+             lasts, see the system log, or abort it with `umount -f {at}`"
+        )
+    };
+    observations.mounts_here.iter().filter(is_rejoining).map(describe).collect()
+}
+
 /// Mounts that fstab asks for, and that are absent.
 pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
     let describe = |at: &PathBuf| {

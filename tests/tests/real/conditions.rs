@@ -113,6 +113,8 @@ table! {
         device::spare_cannot_be_rewritten, FAULTY_SERVER => "metadata-healing", "Nothing is lost";
         device::write_hangs, FAULTY => "request-stalled", "path to the device";
         device::write_hangs_before_a_reader, FAULTY => "revocation-stalled", "path to the device";
+        device::write_hangs_at_an_eviction, STUCK_HERE => "mount-not-rejoined", "/one was evicted";
+        device::rejoin_is_stuck, STUCK => "node-error", "an evicted mount has not rejoined";
         space::timer_is_stopped, CLOCKS => "snapshot-missed", "has created no snapshot since";
     }
 }
@@ -129,6 +131,8 @@ const HERE: Setup = Setup { observer: "one", ..PLAIN };
 const FSTAB: Setup = Setup { has_fstab: true, ..PLAIN };
 const FAULTY: Setup = Setup { faulty: Some(site::Node::Mount), ..PLAIN };
 const FAULTY_HERE: Setup = Setup { observer: "one", ..FAULTY };
+const STUCK: Setup = Setup { faulty: FAULTY.faulty, ..EVICTING };
+const STUCK_HERE: Setup = Setup { observer: "one", ..STUCK };
 const FAULTY_SERVER: Setup = Setup { faulty: Some(site::Node::Server), ..PLAIN };
 
 /// What the operator does about a finding.

@@ -1,6 +1,9 @@
 //! The main thread's part in a rejoin: it builds the next client, and reports what was lost.
 //!
 //! [`outrider_hosted::mount::rejoin`] decides when the evicted client can be replaced.
+//!
+//! The leader forgets a client that has said farewell, so other hosts cannot observe a mount that
+//! is stuck between two clients. The mount therefore reports that itself, for as long as it lasts.
 
 use super::losses::Losses;
 use super::status::Status;
@@ -19,6 +22,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The pause after a client could not be built.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A rejoin that takes this long is reported, and again at this interval.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state of the main thread's part.
 #[derive(Default)]
@@ -27,6 +32,8 @@ pub(super) struct Rejoiner {
     retry_at: Instant,
     /// No server has admitted the new client yet.
     is_joining: bool,
+    /// When the rejoin in progress is next reported.
+    report_at: Option<Instant>,
 }
 
 /// The result of a step.
@@ -52,6 +59,7 @@ impl Rejoiner {
         {
             log::notice(&format!("{}: rejoined the volume as client {client}", dir.display()));
         }
+        self.report_delay(dir, node, status);
         if !status.will_rejoin {
             return Progress::Waiting(None);
         }
@@ -85,6 +93,31 @@ impl Rejoiner {
         }
         self.is_joining = true;
         Progress::Replaced
+    }
+
+    /// Reports a rejoin that does not end. The main thread gets here every few seconds.
+    fn report_delay(&mut self, dir: &Path, node: &NodeHandle, status: Status) {
+        let awaits_admission = self.is_joining && status.state == MountState::Joining;
+        if !status.will_rejoin && !awaits_admission {
+            self.report_at = None;
+            return;
+        }
+
+        let now = BootClock.now();
+        let report_at = self.report_at.get_or_insert(now.plus(REPORT_INTERVAL));
+        if now < *report_at {
+            return;
+        }
+        *report_at = now.plus(REPORT_INTERVAL);
+
+        // An incident keeps only the start of a message, and the mount point may be long.
+        let awaited = node.with(|client, _| client.rejoin().awaited(client));
+        let dir = dir.display();
+        let message = format!(
+            "an evicted mount has not rejoined: {dir} waits for {awaited}, and so do all its \
+             calls. `umount -f {dir}` aborts it"
+        );
+        fault::report(IncidentKind::Error, &[], &message);
     }
 }
 

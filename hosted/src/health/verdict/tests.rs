@@ -213,6 +213,19 @@ fn broken_local_mounts_are_reported() {
 }
 
 #[test]
+fn local_mount_is_reported_until_it_has_rejoined() {
+    let (answer, voters) = (answer(), [voter(0, SlotState::Running)]);
+    let verdict_of = |counters| {
+        let mounts_here = &[LocalMount { at: "/data".into(), health: MountHealth::of(counters) }];
+        first(&Observations { voters: &voters, mounts_here, ..observe(Ok(&answer)) })
+    };
+
+    let waiting = verdict_of("state.joining 1\nmount.evictions 1\n");
+    assert_verdict(&waiting, State::Degraded, &["/data was evicted and has not rejoined"]);
+    assert_verdict(&verdict_of("state.mounted 1\nmount.evictions 1\n"), State::Healthy, &[]);
+}
+
+#[test]
 fn lock_recovery_is_down() {
     let mut answer = answer();
     answer.clients[1].flags = ClientStatusRecord::RECOVERING;

@@ -222,6 +222,19 @@ impl<'m> Rejoin<'m> {
             && mount.is_farewell_done()
     }
 
+    /// What a rejoin that has begun waits for, in words for the log.
+    #[must_use]
+    pub fn awaited(&self, mount: &Mount<'_>) -> &'static str {
+        match self.phase {
+            Phase::Draining => "its I/O on the device",
+            Phase::Invalidating => "the kernel to drop its caches",
+            Phase::Invalidated if self.paused_until.is_some() => "the pause between two rejoins",
+            Phase::Invalidated if !mount.is_farewell_done() => "its I/O on the device, or a server",
+            Phase::Invalidated => "its I/O on the device, or memory for a new client",
+            Phase::Serving | Phase::Final => "a server to admit it",
+        }
+    }
+
     /// Whether an invalidation was requested by the current client.
     #[must_use]
     pub fn is_current(&self, invalidation: &Invalidation) -> bool {

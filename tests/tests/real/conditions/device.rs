@@ -1,11 +1,12 @@
 //! The faults of the device, and of a path to it.
 
-use super::site::{Finding, Site};
+use super::site::{Finding, Site, poll};
 use super::{Remedy, remedy};
 use crate::checksums::{corrupt, locate};
 use crate::faulty_device::Fault;
 use crate::process::TIMEOUT;
 use outrider_core::format::layout::{HEALTH_BLKNOS, spare_blkno};
+use rustix::process::Signal;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -118,6 +119,32 @@ pub(super) fn write_hangs_before_a_reader(site: &mut Site) -> Remedy {
         complete_write(site, finding);
         assert!(reader.wait().success());
     })
+}
+
+/// The evicted client cannot be replaced before its write has ended.
+pub(super) fn write_hangs_at_an_eviction(site: &mut Site) -> Remedy {
+    create_file(site);
+    let held = site.device().hold_write_of(&fs::read(site.path("new")).unwrap());
+    let mut writer = site.spawn(&format!("{OVERWRITE},fsync"));
+    let reply = held.recv_timeout(TIMEOUT).unwrap();
+
+    site.client().signal(Signal::STOP);
+    poll("the client is evicted", || {
+        site.sh("outrider status two || true").contains("was evicted").then_some(())
+    });
+    site.client().signal(Signal::CONT);
+
+    remedy(move |site, _| {
+        drop(reply);
+        site.client().expect_line("rejoined the volume");
+        assert!(!writer.wait().success());
+        site.accepted = &["data-lost", "calls-failing", "node-error"];
+    })
+}
+
+/// The same, as another host sees it.
+pub(super) fn rejoin_is_stuck(site: &mut Site) -> Remedy {
+    write_hangs_at_an_eviction(site)
 }
 
 pub(super) fn file_data_is_corrupt(site: &mut Site) -> Remedy {
