@@ -33,6 +33,8 @@
 //! * An inode's index entries move once per transaction. The inode records their position, and they
 //!   are written blindly, under write-only locks.
 //! * Usage counters change in the same change as the inode that they count (`quotas`).
+//! * No byte of a file changes without a new data version and mtime, however the task ends
+//!   (`versions`).
 //! * A file block is [`Reserved`](crate::format::item::Mapping::Reserved) from its allocation until
 //!   its data is on the device, so a crash never exposes a block's previous contents.
 //! * The bytes past EOF in a file's last block are undefined, and are zeroed on the device when the
@@ -82,6 +84,7 @@ mod tags;
 mod task;
 mod unchanged;
 mod unsharing;
+mod versions;
 mod xattrs;
 
 pub use changes::change_needs;

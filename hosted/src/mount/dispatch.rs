@@ -18,6 +18,7 @@
 //! A request has no thread of its own: the thread that unblocks it runs its next stages. Stage 5
 //! can therefore nest, because a completed request frees a slot or a buffer that another waits for.
 //! [`cancel`] ends requests early, and [`invalidation`] serves the client's lock revokes.
+//! [`failures`] invalidates the kernel's caches around stage 8, if a change of bytes has failed.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
 //! [`release`] tests the locks of a file before its data is released, or gets checksums.
@@ -76,6 +77,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
+mod failures;
 mod faults;
 mod filler;
 pub(super) mod internal;
@@ -298,6 +300,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                         self.repeat(id);
                         freed = true;
                     }
+                    Answer::Done { result: Err(error), buffer, ttl } => {
+                        self.complete_failed(id, error, buffer, ttl);
+                        freed = true;
+                    }
                     Answer::Done { result, buffer, ttl } => {
                         self.complete(id, result, buffer, ttl);
                         freed = true;
@@ -397,9 +403,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         let is_direct_read = matches!(request.op, Op::Read { .. });
         let changed = match request.op {
             _ if is_ioctl => changed,
-            Op::Fallocate { ino, .. } if inbox.is_some() => {
-                Changed { files: [Some(ino), None], has_contents: true, fills: None }
-            }
+            Op::Fallocate { ino, .. } if inbox.is_some() => Changed::contents(ino),
             _ => Changed::default(),
         };
         locked(&self.pending)

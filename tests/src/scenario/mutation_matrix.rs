@@ -3,9 +3,9 @@
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
-    courtesy, freezes, handovers, incidents, journals, offline, orphans, quotas, reloads,
-    reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged, waiters,
-    write_errors,
+    courtesy, failed_calls, freezes, handovers, incidents, journals, offline, orphans, quotas,
+    reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged,
+    waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -125,7 +125,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(bad_data::STAYS_DETECTED)
         }
         OldBytesUnverified | CopyOutlivesChecksum => Script(bad_copies::WRONG_COPY),
-        RemovalUnannounced => Script(bad_copies::ON_OTHER_HOST),
+        RemovalUnannounced | FailedWriteUnreported => Script(bad_copies::ON_OTHER_HOST),
         PieceCachedBesideWrite => Script(bad_copies::BESIDE_WRITE),
         CachedCopyVouches => Script(bad_copies::SOUND_COPY),
         AddedFromOneRead => Script(bad_copies::ADDED),
@@ -472,7 +472,12 @@ pub fn detector(mutant: Mutant) -> Detector {
         ReadaheadOutlivesWrite | FailedReadaheadUsed => Hosted("readahead_mutants_are_caught"),
         ChangedFileKeepsCopies => Script(unchanged::NEIGHBOUR),
         SealedFileKeepsCopies | UnsealingKeepsCopies => Script(unchanged::STAGED),
-        FailedWriteUnreported => Script(unchanged::FAILED),
+        OverwriteMarkedLate | ZeroingMarkedLate | RedirectedZeroingUnmarked => {
+            Script(failed_calls::WRITE_FAILS)
+        }
+        RemappingUnmarked => Script(failed_calls::SHARED_SPACE_TAKEN),
+        ZeroedBeforeFilled => Script(failed_calls::SPACE_TAKEN),
+        FailedCallKeepsKernelCaches => Hosted("failed_punch_that_keeps_pages_is_caught"),
         EndUnannounced => Script(unchanged::HOST_DIES),
         WithdrawalUnannounced => Script(unchanged::LEFT),
         OlderMountsTrusted => Core("trust_in_older_mounts_is_caught"),

@@ -20,6 +20,7 @@ mod copies;
 pub mod costs;
 pub mod courtesy;
 pub mod disks;
+pub mod failed_calls;
 mod feeds;
 pub mod freezes;
 pub mod handovers;
@@ -323,6 +324,11 @@ pub const ALL: &[Script] = &[
     aborted_writes::INTERRUPTED,
     aborted_writes::FAILED,
     aborted_writes::ZEROED,
+    failed_calls::WRITE_FAILS,
+    failed_calls::KILLED,
+    failed_calls::READ_FAILS,
+    failed_calls::SPACE_TAKEN,
+    failed_calls::SHARED_SPACE_TAKEN,
     disks::IN_FLIGHT,
     owners::ONE_OWNER,
     reverts::SERVER_TOLD,

@@ -43,6 +43,7 @@ use write_behind::WriteBehind;
 
 mod bad_disk;
 pub mod block_cache;
+mod marks;
 mod readahead;
 mod rejoin;
 pub mod reload;
@@ -423,6 +424,7 @@ impl Platform {
 
     fn take_answers(&mut self, now: Instant) -> bool {
         let mut any = false;
+        let mut ended = Vec::new();
         while let Some((RequestId(id), answer)) = self.poll_core() {
             any = true;
             let Some(running) = self.running.get_mut(&id) else {
@@ -447,9 +449,11 @@ impl Platform {
                     }
                     let running = self.running.remove(&id).expect("it was just found");
                     self.note_call_ended(id, &running, &result);
+                    ended.push(running.call.now);
                     self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
                 }
                 Answer::Transfer(transfer) => {
+                    self.assert_marked(&transfer, &ended);
                     readahead::map_ahead(&mut self.mount, now, RequestId(id), &transfer);
                     self.begin_transfer(id, transfer);
                 }

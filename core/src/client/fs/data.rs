@@ -12,8 +12,9 @@
 //!   hole --allocate--> reserved --Step::Transfer--> (on the device) --written--> data
 //! ```
 //!
-//! The inode changes only in the last step, which updates size, times, block counts and extents
-//! atomically. Existing data is overwritten in place, unless it is [shared](super::redirects).
+//! The last step updates size, times, block counts and extents atomically. Existing data is
+//! overwritten in place, unless it is [shared](super::redirects). A failure can leave a part of an
+//! overwrite, so the file is also [marked](super::versions) before that transfer.
 //!
 //! # The order of preparations
 //!
@@ -50,6 +51,7 @@ use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::Mode;
 use crate::mutant;
+use core::convert::Infallible;
 use core::ops::Range;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -276,11 +278,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.await_redirectable(ino)?;
                     self.note_old_sum((ino, inode), from)?;
 
-                    return match self.allocate(write, from) {
-                        Ok((ranges, to)) => Err(self.start_write(write, inode, ranges, from..to)),
-                        Err(Stop::Fail(_)) if can_end_short => Ok(()),
-                        Err(stop) => Err(stop),
-                    };
+                    let Err(stop) = self.start_write(write, inode, from);
+                    let is_refused = matches!(stop, Stop::Fail(_));
+                    return if is_refused && can_end_short { Ok(()) } else { Err(stop) };
                 }
                 TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
                 TransferState::Succeeded(bytes) => {
@@ -301,21 +301,24 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Requests the transfer of this part of a write.
-    fn start_write(
-        &mut self,
-        write: &Write,
-        inode: &Inode,
-        ranges: IoRanges,
-        part: Range<u64>,
-    ) -> Stop {
+    /// Requests the next transfer of a write, from this offset on. That ends the attempt.
+    fn start_write(&mut self, write: &Write, inode: &Inode, from: u64) -> Result<Infallible, Stop> {
         let Write { ino, bytes: Range { start, end }, .. } = *write;
+        let (ranges, to) = self.allocate(write, from)?;
+        let part = from..to;
+
+        let has_data = |it: &IoRange| matches!(it.place, Place::Blocks(_)) && it.at < inode.size;
+        let overwrites = !self.fs.redirects.contains(self.cx.op) && ranges.iter().any(has_data);
+        mutant!(OverwriteMarkedLate => let overwrites = false);
+        let inode =
+            if overwrites { self.mark_before_overwrite(ino, write.clear_setid)? } else { *inode };
+
         if write.is_disk && part.end == end {
             self.share_claim(ino, inode.size, (start, (end - start) as u32));
         }
 
         let len = part.end - part.start;
-        let stop = self.start_transfer((ino, inode), Direction::Write, ranges, len);
+        let stop = self.start_transfer((ino, &inode), Direction::Write, ranges, len);
 
         // New data gets checksums, unless a guest can change it during the transfer.
         if let Some(unit) = inode.checksums.active_unit()
@@ -324,7 +327,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         {
             self.request_sums(unit, part);
         }
-        stop
+        Err(stop)
     }
 
     /// Replies with the byte count. A synchronous write first releases the file and waits for
@@ -442,7 +445,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         // A write has been admitted by the quotas already. The shared blocks that a zeroing has
         // dropped were charged, so their successors are admitted too.
         if is_fallocate {
-            most = match self.task.fallocate().shared {
+            most = match self.task.fallocate().unreplaced {
                 0 => self.admit_unwritten(&inode, most)?,
                 replaced => most.min(replaced),
             };
@@ -456,8 +459,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         // Record what was taken ahead, so that it can be freed if it stays unused.
         let is_ahead = run.len() > wanted;
         if is_fallocate {
-            let shared = &mut self.task.fallocate().shared;
-            *shared = shared.saturating_sub(run.len());
+            let unreplaced = &mut self.task.fallocate().unreplaced;
+            *unreplaced = unreplaced.saturating_sub(run.len());
         }
         if is_ahead {
             self.fs.prealloc.insert(ino);
@@ -537,10 +540,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         clear_setid: bool,
     ) -> Result<(), Stop> {
         let inode = self.file(ino)?;
-        let mut new = inode;
-        if clear_setid {
-            self.clear_setid(&mut new)?;
-        }
+        let mut new = self.marked(inode, clear_setid)?;
 
         // A redirect maps its new blocks. Otherwise reserved blocks become data.
         let patch = match self.redirect_patch(ino)? {
@@ -555,8 +555,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
 
         new.size = new.size.max(to);
-        new.data_version += 1;
-        self.touch(&mut new);
         self.apply_write(ino, &inode, new, (&(from..to), &patch))?;
 
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
@@ -816,7 +814,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             TransferState::Succeeded(_) | TransferState::Failed(_) => {
                 let has_succeeded = matches!(self.task.transfer_state, TransferState::Succeeded(_));
                 if has_succeeded {
-                    self.finish_zeroing(ino)?;
+                    self.finish_zeroing(ino, stage)?;
                 } else {
                     self.note_failed_write(ino, at..end)?;
                 }
@@ -831,10 +829,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         match place {
             Place::Blocks(_) => {
                 self.declare(ino)?;
-                let inode = self.file(ino)?;
+                let mut inode = self.file(ino)?;
                 self.note_old_sum((ino, &inode), at)?;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
                 let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
+
+                let overwrites = stage.is_visible() && !self.fs.redirects.contains(self.cx.op);
+                mutant!(ZeroingMarkedLate => let overwrites = false);
+                if overwrites {
+                    inode = self.mark_before_overwrite(ino, !self.is_root())?;
+                }
 
                 self.task.wiped = true;
                 self.task.zeroing = Some(ino);

@@ -319,12 +319,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    pub(super) fn with_new_data(&self, mut inode: Inode) -> Inode {
-        inode.data_version += 1;
-        self.touch(&mut inode);
-        inode
-    }
-
     /// Grows the target of a move over a hole at the end of the range.
     fn extend(&mut self, ino: Ino, size: u64) -> Result<(), Stop> {
         let inode = self.archived_file(ino)?;

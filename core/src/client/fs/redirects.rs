@@ -24,7 +24,7 @@ use super::disks::AVAILABLE_MIN;
 use super::map::{Change, Patch};
 use super::pools::admission::Effect;
 use super::pools::{ASIDE_MAX, BlockPool, DataUse};
-use super::{OpAttempt, Stop, Wait};
+use super::{OpAttempt, Stop, Wait, ZeroStage};
 use crate::client::op::{BlockCopy, IoRange, OpError, Place};
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Inode, Mapping, Written};
@@ -269,15 +269,24 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.patch_run(ino, first.0, to.len(), Change::Map(written)).map(Some)
     }
 
-    /// Maps the new block of a zeroing, if that was redirected. As in place, the inode stays.
-    pub(super) fn finish_zeroing(&mut self, ino: Ino) -> Result<(), Stop> {
+    /// Maps the new block of a zeroing, if that was redirected. One past EOF leaves the inode.
+    pub(super) fn finish_zeroing(&mut self, ino: Ino, stage: ZeroStage) -> Result<(), Stop> {
         let Some(patch) = self.redirect_patch(ino)? else { return Ok(()) };
         if !self.cx.blocks.has_room(patch.released()) {
             return Err(Wait::Durable.into());
         }
 
-        self.fs.changes.clear();
-        self.put_patch(ino, &patch);
+        let is_visible = stage.is_visible();
+        mutant!(RedirectedZeroingUnmarked => let is_visible = false);
+        if is_visible {
+            let inode = self.file(ino)?;
+            let new = self.marked(inode, !self.is_root())?;
+            self.plan_patch(ino, &inode, new, &patch, true)?;
+        } else {
+            self.fs.changes.clear();
+            self.put_patch(ino, &patch);
+        }
+
         self.apply_planned(&patch)?;
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
         Ok(())

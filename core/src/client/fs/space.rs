@@ -1,4 +1,14 @@
 //! File space operations: fallocate, release of preallocated blocks, and lseek for data and holes.
+//!
+//! A zeroing both changes bytes and reserves blocks. Its check for space holds none, so other
+//! writers can take the blocks before it does.
+//!
+//! # Invariants
+//!
+//! * A zeroing fills the holes of its range before it changes a byte or removes a checksum. Only
+//!   shared blocks, and the items of split extents, need space after that.
+//! * Each step that changes bytes [marks](super::versions) the file.
+//! * A call that fails frees the blocks that it has reserved past EOF.
 
 use super::access::{may_add, may_alter};
 use super::data::BLOCK;
@@ -7,11 +17,16 @@ use super::{OpAttempt, Stop, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{FallocateMode, Handle, OpError, Reply, Whence};
 use crate::format::Ino;
-use crate::format::item::{EXPORT_MARK, FILE_BYTES_MAX, Mapping, XattrName};
+use crate::format::item::{EXPORT_MARK, FILE_BYTES_MAX, Inode, Mapping, XattrName};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 use crate::mutant;
 use core::ops::Range;
+
+/// The first and the last block that have any of these bytes.
+fn touched(bytes: &Range<u64>) -> (FileBlock, FileBlock) {
+    (FileBlock(bytes.start / BLOCK), FileBlock((bytes.end - 1) / BLOCK))
+}
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn fallocate(
@@ -44,63 +59,114 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.free_preallocation(ino)?;
             return Err(error.into());
         }
-        // All blocks that the range touches; `inner` below are those that it covers completely.
-        let (first, last) = (FileBlock(at / BLOCK), FileBlock((end - 1) / BLOCK));
+
         let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
-        if mode != FallocateMode::PunchHole && !self.has_space(ino, (first, last), zeroes)? {
+        if mode != FallocateMode::PunchHole && !self.has_space(ino, touched(&(at..end)), zeroes)? {
             return Err(OpError::NoSpace.into());
         }
+
+        match self.change_range(ino, at..end, mode) {
+            Err(Stop::Fail(error)) if self.task.fallocate().is_filling => {
+                // Free the partial allocation: it is invisible, and other tasks need the space.
+                self.task.fallocate().refused = Some(error);
+                self.free_preallocation(ino)?;
+                Err(error.into())
+            }
+            result => result,
+        }
+    }
+
+    /// Does the work of a fallocate(2) that has passed its checks.
+    fn change_range(
+        &mut self,
+        ino: Ino,
+        bytes: Range<u64>,
+        mode: FallocateMode,
+    ) -> Result<Reply, Stop> {
+        let Range { start: at, end } = bytes;
+        let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
+        let size = self.file(ino)?.size;
+
+        // Take the space, while a refusal still leaves the file as it was.
+        if zeroes {
+            self.fill_before_zeroing(ino, &bytes)?;
+        }
         if zeroes || mode == FallocateMode::PunchHole {
-            for edge in [at, end].into_iter().filter(|edge| *edge < inode.size) {
+            for edge in [at, end].into_iter().filter(|edge| *edge < size) {
                 self.await_cut_space(ino, edge, true)?;
             }
         }
+
+        // Pass the barrier.
         self.drop_capabilities(ino)?;
         let mut inode = self.file(ino)?;
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
-            FallocateMode::PunchHole => self.remove_edge_checksums(ino, &mut inode, &(at..end))?,
+            FallocateMode::PunchHole => self.remove_edge_checksums(ino, &mut inode, &bytes)?,
             FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
                 self.remove_checksums(ino, &mut inode, at..end)?;
                 mutant!(UnwriteNotPending => self.fs.pending.forget(ino));
             }
         }
         self.await_writable(ino, &inode)?;
-        let is_filling = self.task.fallocate().filled > 0;
-        if !is_filling && self.counts_unwritten(&inode) && inode.unwritten_blocks == 0 {
-            // Speculative preallocation is not counted as unwritten, so free it before it can take
-            // the place of blocks that must be.
-            self.free_preallocation(ino)?;
-        }
-        // A range that reaches EOF covers the rest of the last block.
-        let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
-        let inner = (FileBlock(at.div_ceil(BLOCK)), (upto / BLOCK).checked_sub(1).map(FileBlock));
+        self.free_uncounted(ino, &inode)?;
+
         if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
             // A last block within a zeroed range has lost its checksum, so it is not rewritten.
-            self.clear_tail(ino, inode.size, if zeroes { at } else { end })?;
+            self.clear_tail(ino, size, if zeroes { at } else { end })?;
         }
+
+        // A range that reaches EOF covers the rest of the last block.
+        let upto = if end < size { end } else { end.next_multiple_of(BLOCK) };
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
             FallocateMode::PunchHole => {
-                self.zero_range(ino, (at, upto), inner, Change::Free)?;
-                self.discard_checksums(ino, &inode, &(at..end))?;
+                self.zero_range(ino, at..upto, Change::Free)?;
+                self.discard_checksums(ino, &inode, &bytes)?;
             }
             FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
-                self.zero_range(ino, (at, upto), inner, Change::Unwrite)?;
+                self.zero_range(ino, at..upto, Change::Unwrite)?;
             }
         }
+
+        // A zeroing has left holes in place of shared blocks.
         if mode != FallocateMode::PunchHole {
-            match self.fill_holes(ino, first, last) {
-                Err(Stop::Fail(error)) => {
-                    // Free the partial allocation: it is invisible, and other tasks need the space.
-                    self.task.fallocate().refused = Some(error);
-                    self.free_preallocation(ino)?;
-                    return Err(error.into());
-                }
-                result => result?,
-            }
+            self.fill_holes(ino, touched(&bytes))?;
         }
-        self.finish_fallocate(ino, at..end, mode)
+        self.finish_fallocate(ino, bytes, mode)
+    }
+
+    /// Reserves blocks for the holes that a range has before it is zeroed.
+    fn fill_before_zeroing(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<(), Stop> {
+        if self.task.fallocate().has_filled_holes {
+            return Ok(());
+        }
+
+        let fills = true;
+        mutant!(ZeroedBeforeFilled => let fills = false);
+        if fills {
+            let inode = self.file(ino)?;
+            self.free_uncounted(ino, &inode)?;
+            self.fill_holes(ino, touched(bytes))?;
+        }
+
+        // The walk after the zeroing begins at the start again.
+        let state = self.task.fallocate();
+        state.has_filled_holes = true;
+        state.unreplaced = state.shared;
+        state.filled = 0;
+        state.unwritten.0 = 0;
+        Ok(())
+    }
+
+    /// Speculative preallocation is not counted as unwritten. This frees it before it can take the
+    /// place of blocks that must be.
+    fn free_uncounted(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
+        let is_filling = self.task.fallocate().is_filling;
+        if !is_filling && self.counts_unwritten(inode) && inode.unwritten_blocks == 0 {
+            self.free_preallocation(ino)?;
+        }
+        Ok(())
     }
 
     /// Updates the inode after the extents of these bytes.
@@ -112,7 +178,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
         let inode = self.file(ino)?;
-        let mut new = inode;
+        let mut new = self.marked(inode, !self.is_root())?;
         if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
             new.size = new.size.max(end);
         } else if mode != FallocateMode::PunchHole {
@@ -130,11 +196,6 @@ impl OpAttempt<'_, '_, '_, '_> {
             // The range may have speculative preallocation, which was not counted.
             let in_range = u32::try_from(self.task.fallocate().unwritten.0).unwrap_or(u32::MAX);
             new.unwritten_blocks = new.unwritten_blocks.max(in_range);
-        }
-        new.data_version += 1;
-        self.touch(&mut new);
-        if !self.is_root() {
-            self.clear_setid(&mut new)?;
         }
         self.lock_indices(&[(Some(&inode), true)])?;
         self.fs.changes.clear();
@@ -180,18 +241,15 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Makes a range read as zeros: partial blocks are zeroed on the device, full blocks are
     /// remapped.
-    fn zero_range(
-        &mut self,
-        ino: Ino,
-        (at, end): (u64, u64),
-        (first, last): (FileBlock, Option<FileBlock>),
-        change: Change,
-    ) -> Result<(), Stop> {
+    fn zero_range(&mut self, ino: Ino, bytes: Range<u64>, change: Change) -> Result<(), Stop> {
+        let Range { start: at, end } = bytes;
         let head = end.min(at.next_multiple_of(BLOCK));
         self.zero(ino, at, head, ZeroStage::RangeHead)?;
         let tail = (end - end % BLOCK).max(head);
         self.zero(ino, tail, end, ZeroStage::RangeTail)?;
-        let Some(last) = last else { return Ok(()) };
+
+        let first = FileBlock(at.div_ceil(BLOCK));
+        let Some(last) = (end / BLOCK).checked_sub(1).map(FileBlock) else { return Ok(()) };
         loop {
             let from = self.task.at.map_or(first, FileBlock);
             if from > last {
@@ -201,7 +259,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
             if patch.old != patch.new {
                 let inode = self.file(ino)?;
-                self.apply_patch(ino, &inode, inode, &patch)?;
+                let removes_data = patch.online != 0;
+                mutant!(RemappingUnmarked => let removes_data = false);
+                let new = if removes_data { self.marked(inode, !self.is_root())? } else { inode };
+                self.apply_patch(ino, &inode, new, &patch)?;
             }
             // Do not revisit these blocks: they may get extents again, but only reserved ones.
             self.task.at = Some(reached.0 + 1);
@@ -209,7 +270,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Reserves blocks for all holes in a range, and counts its unwritten blocks.
-    fn fill_holes(&mut self, ino: Ino, first: FileBlock, last: FileBlock) -> Result<(), Stop> {
+    fn fill_holes(&mut self, ino: Ino, (first, last): (FileBlock, FileBlock)) -> Result<(), Stop> {
+        self.task.fallocate().is_filling = true;
         let version = self.file(ino)?.data_version;
         if self.task.fallocate().unwritten.1 != version {
             self.task.fallocate().unwritten = (0, version);

@@ -77,7 +77,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Inode { mtime, ctime, data_version, .. } = new;
         let is_in_place =
             patch.old == patch.new && new == Inode { mtime, ctime, data_version, ..*old };
-        let is_in_feeds = [old.meta_seq, old.data_seq] == [self.cx.feed_seq; 2];
+        let is_in_feeds = self.is_in_feeds(old);
         let needed = self.fs.needed_for_data;
         self.plan_patch(ino, old, new, patch, true)?;
         self.put_written_checksums((ino, old), bytes, patch)?;
@@ -87,5 +87,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.needed_for_data = needed;
         }
         Ok(())
+    }
+
+    /// Whether the open transaction already lists an inode in both change feeds.
+    pub(super) fn is_in_feeds(&self, inode: &Inode) -> bool {
+        [inode.meta_seq, inode.data_seq] == [self.cx.feed_seq; 2]
     }
 }

@@ -77,6 +77,13 @@ pub(super) enum ZeroStage {
     RangeTail,
 }
 
+impl ZeroStage {
+    /// Whether a read can show the bytes of this stage.
+    pub(super) fn is_visible(self) -> bool {
+        self != ZeroStage::Tail
+    }
+}
+
 /// The moved and the replaced inode that an earlier attempt of a rename found. They are checked
 /// again under all locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,8 +137,14 @@ pub(super) struct FallocateTask {
     /// The block below which the range's holes are counted, and their number of blocks. Both walks
     /// continue after a wait, because the extents may not fit in the item cache together.
     pub(super) counted: (u64, u64),
-    /// The shared blocks below that block that are still to be replaced.
+    /// The shared blocks below that block, which a zeroing drops.
     pub(super) shared: u64,
+    /// Those of them that are still to be replaced, once `has_filled_holes`.
+    pub(super) unreplaced: u64,
+    /// It has begun to reserve blocks.
+    pub(super) is_filling: bool,
+    /// A zeroing has filled the holes that its range had before.
+    pub(super) has_filled_holes: bool,
     /// The block below which those holes are filled.
     pub(super) filled: u64,
     /// The unwritten blocks of the range below that block, and the file's data version for which

@@ -3,9 +3,10 @@
 //! One lock covers many files. So the mount remembers the `data_version` of those that it reads,
 //! and the [epoch](crate::lock::client::epochs) since which their copies are valid.
 //!
-//! The version alone is no proof. A write that fails, or whose client ends before the commit,
-//! changes the device but not the version: it is *unversioned*. The leader sends a *notice* after
-//! each such write, before it grants the file's lock again.
+//! The version alone is no proof. A write whose client ends before the commit changes the device
+//! but not the version: it is *unversioned*. So is a removal of checksums that no change follows,
+//! and any failed write counts as such. The leader sends a *notice* after each of these, before it
+//! grants the file's lock again.
 //!
 //! # Invariants
 //!

@@ -11,7 +11,19 @@ macro_rules! with_data_cache_mutants {
             SealedFileKeepsCopies,
             /// So do those of a file whose seal this mount has cleared.
             UnsealingKeepsCopies,
-            /// A mount does not report a write that has failed after its transfer.
+            /// A file gets its new version and mtime only after an overwrite in place.
+            OverwriteMarkedLate,
+            /// Likewise for the zeroing of a part of a block.
+            ZeroingMarkedLate,
+            /// Likewise if that zeroing is redirected.
+            RedirectedZeroingUnmarked,
+            /// Likewise for the whole blocks of a punch or a zeroing.
+            RemappingUnmarked,
+            /// A zeroing changes bytes before it has the blocks for its holes.
+            ZeroedBeforeFilled,
+            /// The kernel keeps a file's pages and attributes after a change has failed midway.
+            FailedCallKeepsKernelCaches,
+            /// A mount does not report a call that has ended without its new version.
             FailedWriteUnreported,
             /// The leader does not announce that a client has ended.
             EndUnannounced,

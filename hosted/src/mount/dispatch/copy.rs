@@ -77,6 +77,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                 }
             }
             Next::End(result) => {
+                // Its steps may have changed the target, which the kernel assumes only on success.
+                if result.is_err() {
+                    self.invalidate_attributes(copying.range.to.ino);
+                }
                 self.replies
                     .get()
                     .into_iter()

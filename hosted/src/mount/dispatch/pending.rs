@@ -120,6 +120,11 @@ impl Changed {
         }
     }
 
+    /// One file, with its contents.
+    pub(super) fn contents(ino: Ino) -> Changed {
+        Changed { files: [Some(ino), None], has_contents: true, fills: None }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.files == [None; 2]
     }

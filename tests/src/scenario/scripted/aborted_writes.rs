@@ -4,6 +4,7 @@
 use super::calls::{File, begin_with, call, create_named, open, outcome, write};
 use super::checksums::pair::checksum_op;
 use super::journals::stage::{OTHER, WRITER, writer};
+use super::quotas::allocate;
 use super::{Script, run};
 use crate::check::Violation;
 use crate::sim::cluster::Cluster;
@@ -24,8 +25,9 @@ pub const INTERRUPTED: Script =
     Script { name: "a write is interrupted at each step", run: interrupted };
 
 fn interrupted() -> Result<(), Violation> {
-    // A block that was written twice has no checksum, so its overwrite first changes no item.
-    [2, 1].into_iter().try_for_each(interrupted_after)
+    // The first write to a reserved block changes no item before its transfer. A block that was
+    // written twice has no checksum to remove.
+    [0, 2, 1].into_iter().try_for_each(interrupted_after)
 }
 
 fn interrupted_after(writes: u32) -> Result<(), Violation> {
@@ -33,6 +35,9 @@ fn interrupted_after(writes: u32) -> Result<(), Violation> {
     loop {
         let mut stage = Cluster::new(&[])?;
         let other = create_named(&mut stage.world, OTHER, "file")?;
+        if writes == 0 {
+            call(&mut stage.world, OTHER, allocate(other, 0, 1))?;
+        }
         (0..writes).try_for_each(|_| write(&mut stage.world, other, 0, &OLD))?;
         let file = open(&mut stage.world, WRITER, other)?;
         let runs = writer(&stage.world).counters().runs + attempts;
@@ -62,8 +67,11 @@ fn failed() -> Result<(), Violation> {
     // The removal of checksums would read the neighbouring extents before the transfer.
     call(&mut stage.world, OTHER, checksum_op(other.ino, ChecksumAction::Off))?;
     // In this order no two blocks form one extent, and the extents fill several item blocks.
+    // They are only reserved, because an overwrite changes the inode before its transfer.
     let offsets = (0..=LAST).rev().map(|block| block * BLOCK);
-    offsets.clone().try_for_each(|at| write(&mut stage.world, other, at, &OLD))?;
+    for at in offsets.clone() {
+        call(&mut stage.world, OTHER, allocate(other, at / BLOCK, 1))?;
+    }
     let file = open(&mut stage.world, WRITER, other)?;
     write(&mut stage.world, file, LAST * BLOCK, &OLD)?;
     for at in offsets.skip(1) {

@@ -2,6 +2,7 @@
 //! compared with the disk.
 
 use super::calls::{File, begin_with, call, change, fsync, open, outcome, write};
+use super::failed_calls::FileView;
 use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, content, read_op, write_op};
 use super::{Script, run};
@@ -204,7 +205,10 @@ fn change_at_random(stage: &mut Cluster, file: File, rng: &mut Rng) -> Result<()
         _ => write_op(file, WriteAt::Offset(at), &data),
     };
     if rng.one_in(8) {
-        return fail_late(stage, file.host, op, &data).map(drop);
+        let before = FileView::before_call(stage, file)?;
+        let case = format!("{op:?}");
+        fail_late(stage, file.host, op, &data)?;
+        return before.check_after(stage, file, &case).map(drop);
     }
     let id = begin_with(&mut stage.world, file.host, op, &data);
     let result = outcome(&mut stage.world, file.host, id, MINUTE)?;

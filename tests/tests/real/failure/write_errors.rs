@@ -8,12 +8,14 @@ use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::{is_alone, program};
 use crate::volume::{Mount, Volume};
 use outrider_api::ByteRange;
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
+use std::time::SystemTime;
 
 const BYTES: usize = 3 * 4096;
 
@@ -108,6 +110,51 @@ fn lost_append_within_a_block_shows_no_truncated_data() {
         assert!(is_eio(file.sync_all()));
     };
     on_failing_mount(work, |data| assert_eq!(data, b"kept"));
+}
+
+/// The punch zeroes the end of the first block, and then cannot read the last one.
+#[test]
+fn punch_that_fails_midway_shows_on_both_hosts() {
+    const LAST: usize = BYTES - 4096;
+    let Some(volume) = Volume::make("64M") else { return };
+    let image = volume.device();
+    let device = FaultyDevice::over(&image, &Fault::None);
+    let volume = volume.on(&device.path());
+    let mut server = volume.serve();
+    let (local, here) = volume.mount_with("here", "datacache=0,pagecache");
+    let (remote, there) = volume.mount("there");
+
+    let file = unprotected_file(&local);
+    file.write_all_at(b"the last block", LAST as u64).unwrap();
+    file.set_modified(SystemTime::UNIX_EPOCH).and_then(|()| file.sync_all()).unwrap();
+    drop(file);
+    let is_last = |block: &[u8]| block.starts_with(b"the last block");
+    let blkno = fs::read(image).unwrap().chunks(4096).position(is_last).unwrap();
+
+    // The kernel now has the file's pages and attributes.
+    let reader = File::open(here.join("file")).unwrap();
+    let mut expected = vec![0; BYTES];
+    reader.read_exact_at(&mut expected, 0).unwrap();
+    let writer = File::options().write(true).open(here.join("file")).unwrap();
+    reader.metadata().unwrap();
+
+    device.set_fault(Fault::Unreadable(vec![blkno as u64]));
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    assert_eq!(fallocate(&writer, flags, 100, LAST as u64), Err(Errno::IO));
+    device.set_fault(Fault::None);
+    expected[100..4096].fill(0);
+
+    for file in [reader, File::open(there.join("file")).unwrap()] {
+        let mut found = vec![0; BYTES];
+        file.read_exact_at(&mut found, 0).unwrap();
+        assert!(found == expected);
+        assert!(file.metadata().unwrap().mtime() > 0);
+    }
+
+    drop(writer);
+    local.stop();
+    remote.stop();
+    server.stop();
 }
 
 #[test]

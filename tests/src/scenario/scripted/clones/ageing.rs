@@ -100,7 +100,8 @@ fn scattered() -> Result<(), Violation> {
 pub const TRAILER: Script = Script { name: "margins are earned by appends", run: trailer };
 
 fn trailer() -> Result<(), Violation> {
-    let mut pair = Pair::on(start(plan())?, Unit::Small)?;
+    // A smaller volume's journal would fill up, and a transaction can cost an entry of its own.
+    let mut pair = Pair::on(start(plan().blocks(1 << 18))?, Unit::Small)?;
     let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
     pair.run(&[Write(0, BLOCK), Fsync])?;
 
