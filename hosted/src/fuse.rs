@@ -111,7 +111,10 @@ pub use copy::{CopyRange, FilePosition};
 pub use credentials::verdict;
 pub use decode::Caching;
 pub(crate) use decode::errno;
-pub use device::{Delivery, Details, Mount, PendingReply, Replies, SuperblockHandler, wall_clock};
+pub use device::{
+    CachedAttributes, Delivery, Details, Mount, OwnCall, PendingReply, Replies, SuperblockHandler,
+    Values, wall_clock,
+};
 pub use encode::Numbering;
 pub use mounting::{
     Fuseblk, Options, abort_connection, mount_point, remove_dead_mount, remove_loop_device,

@@ -65,7 +65,6 @@
 //! `control::queries` describes them, and defines which callers are privileged.
 
 mod atime;
-mod blocking_pool;
 mod buffers;
 mod client;
 pub mod coherence;

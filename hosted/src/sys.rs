@@ -1,5 +1,6 @@
 //! Linux interfaces: logging, signals, `/proc`, the mount table and the identity of this host.
 
+pub(crate) mod blocking_pool;
 pub mod bundle;
 pub mod calls;
 pub mod control;
@@ -17,6 +18,7 @@ pub mod procfs;
 pub mod saved;
 pub mod sd_notify;
 pub mod signals;
+pub mod threads;
 pub mod timed_call;
 pub mod unix_diag;
 pub mod waiting;

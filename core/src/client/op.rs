@@ -90,7 +90,7 @@ pub use arguments::{
     FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, SyncScope,
     Whence, WriteAt, XattrMode,
 };
-pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts};
+pub use caller::{Caller, Capability, KernelCheck, QUESTIONS_MAX, Question, Verdict, Verdicts};
 pub use entry::{EntryReader, EntryWriter, ListEntry, Omit, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};

@@ -473,8 +473,6 @@ with_paged_read_mutants! {
     BarrierSkipped,
     /// The kernel is made to discard the first attributes that it gets under a grant.
     OnlyReplyDiscarded,
-    /// Attributes are sent while a truncation on this host makes the kernel discard them.
-    ReplyOvertakesResize,
     /// A reply that was built before an invalidation and is written after it keeps its TTLs.
     LateReplyKeepsTtl,
     /// An invalidation expires no entries.

@@ -26,6 +26,7 @@ use crate::sync::locked;
 use negotiate::{LOCKS, WANTED, negotiate_init};
 use outrider_core::client::op::{OpError, Reply, ReplyTtl, RequestId};
 use outrider_core::lock::client::kernel_cache::BRIEF;
+use own_calls::OwnCalls;
 use reader::Reader;
 use reader_pause::ReaderPause;
 use rustix::fd::{AsRawFd, OwnedFd};
@@ -43,7 +44,7 @@ use zerocopy::IntoBytes;
 mod clone;
 mod details;
 mod negotiate;
-mod own_stat;
+mod own_calls;
 mod reader;
 mod reader_pause;
 mod reload;
@@ -51,6 +52,7 @@ mod superblock;
 mod write_back;
 
 pub use details::Details;
+pub use own_calls::{CachedAttributes, OwnCall, Values};
 pub use reader::wall_clock;
 pub use superblock::{PendingReply, SuperblockHandler};
 
@@ -89,6 +91,7 @@ pub(super) struct Device {
     copy_targets: CopyTargets,
     scope: Scope,
     write_backs: WriteBacks,
+    own_calls: OwnCalls,
 }
 
 /// The outcome of writing a reply.
@@ -361,6 +364,7 @@ impl Mount {
             copy_targets: CopyTargets::default(),
             scope: Scope { device: point.device().to_owned(), is_subdir: options.subdir.is_some() },
             write_backs: WriteBacks::default(),
+            own_calls: OwnCalls::default(),
         });
         Ok(Mount { device, point, flags: 0, anchor: None, readers: Mutex::default() })
     }

@@ -39,6 +39,7 @@ mod subdir;
 pub use fuseblk::remove_loop_device;
 pub(super) use own_file::OwnMount;
 pub(super) use self_wait::NamespacePin;
+pub(super) use self_wait::shed_descriptors;
 pub(super) use subdir::Staging;
 
 /// Whether to mount as `fuseblk`, which needs root and a loop device.

@@ -66,8 +66,16 @@ impl Notifier {
 
     /// Expires a directory entry, so that it is looked up before its next use.
     pub fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
-        let namelen = name.len() as u32;
-        let args = wire::InvalEntryOut { parent: dir.0, namelen, flags: notify::EXPIRE_ONLY };
+        self.invalidate_entry(dir, name, notify::EXPIRE_ONLY)
+    }
+
+    /// Drops a directory entry, and unmounts what is mounted on or below it.
+    pub fn drop_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified> {
+        self.invalidate_entry(dir, name, 0)
+    }
+
+    fn invalidate_entry(&self, dir: Ino, name: &[u8], flags: u32) -> io::Result<Notified> {
+        let args = wire::InvalEntryOut { parent: dir.0, namelen: name.len() as u32, flags };
         self.send(notify::INVAL_ENTRY, &[args.as_bytes(), name, b"\0"])
     }
 

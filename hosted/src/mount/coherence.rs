@@ -1,8 +1,33 @@
 //! Coherence of the kernel's caches with the cluster locks.
 //!
-//! The kernel caches directory entries, attributes, ACLs, listings and pages. This module records
-//! what each reply lets it cache, and invalidates that before the covering lock is released. The
-//! client requests that with an [`Invalidation`].
+//! The kernel answers from its caches without a request, and fills them when a program's thread next
+//! runs. Another host can change a file as soon as this one has released the lock. This module
+//! decides what each reply lets the kernel cache, and invalidates that before the lock leaves.
+//!
+//! # The promise
+//!
+//! * A `read` returns every write that had completed when it began, and never fails with EINTR. It
+//!   returns only bytes that the file had, except beside a truncation or an overwrite, as on ext4.
+//! * A size that `stat` has reported can be mapped and sent.
+//! * A permission check uses every `chmod` that had completed.
+//! * A name that another host has changed is not cached again by a late thread.
+//!
+//! No clock decides any of these. `docs/internals/mount/file-size.md` has the limits that Linux sets.
+//!
+//! # The parts
+//!
+//! | part | the kernel caches | the part may |
+//! |---|---|---|
+//! | [`names`] | directory entries | expire and drop entries; hold a directory's GETATTR for a lookup |
+//! | [`attributes`] | sizes, modes, owners and ACLs | hold or replace a reply about a file in use; have its pages dropped |
+//! | [`listings`] | the contents of directories | drop a listing; hold a directory's open or GETATTR for that |
+//! | [`pages`] | file data | choose how a descriptor reads; order page reads and writes; drop pages |
+//!
+//! Names and attributes come in the same replies and have TTLs, so [`metadata`] records and revokes
+//! them together. [`kernel`] is the only way to the kernel. The module starts no thread and makes no
+//! system call otherwise, so the simulator runs it unchanged.
+//!
+//! # The order
 //!
 //! ```text
 //!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> client
@@ -11,209 +36,70 @@
 //!                            '-----------------------------> Action::Invalidated -> client
 //! ```
 //!
-//! The module starts no thread and makes no system call of its own: it reaches the kernel through
-//! [`Kernel`]. The simulator therefore runs it unchanged against a model of the kernel.
-//!
-//! `docs/internals/mount/metadata-cache.md` describes entries, attributes and ACLs. Beside it,
-//! `page-cache.md`, `file-size.md` and `listings.md` describe the other caches.
+//! A reply [waits](delays) for names, then for pages, then for attributes. A revoke invalidates
+//! pages and names first. Attributes and listings follow when its last user has left.
 //!
 //! # Invariants
 //!
 //! * Only the `async` methods block. A notification can wait for a request in flight, so a thread
-//!   that reads requests never calls them, and every task gets a thread of its own.
-//! * No mutex is held across a call into [`Kernel`] that can block.
+//!   that reads requests never calls them, and every [task](work) gets a thread of its own.
+//! * No mutex is held across a call into [`Kernel`] that can block, and no part locks another's
+//!   mutex while it holds its own.
 
-use crate::fuse::{Buffer, Caching, Details, Notified};
+use crate::fuse::{Buffer, Caching, Details};
 use crate::mount::continuity::{CrashState, Record};
 use crate::sync::locked;
-use late_drops::LateDrops;
-use listers::Listers;
+use attributes::{Attributes, Call, Opened};
+use listings::late_drops::LateDrops;
+use listings::listers::Listers;
 use listings::{Listing, Listings};
-use lost_pages::Replaced;
 use metadata::{Metadata, Subject};
+use names::checks::Check;
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneOp;
-use outrider_core::client::op::{
-    Handle, Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId,
-};
+use outrider_core::client::op::{Op, OpError, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::format::snapshots::{InoKind, Snapshot};
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
 use outrider_hal::Instant;
-use pages::{InvalidationId, Pages, Role};
-use records::EntryKey;
-use std::io;
-use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use pages::{Pages, Replaced, Role};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use turns::{Turn, Turns};
+use work::Work;
 
-mod barrier;
-mod byte_ranges;
+mod attributes;
 mod delays;
-pub(super) mod failed_writes;
-mod late_drops;
-mod linux;
-mod listers;
+mod inode_bits;
+mod kernel;
 mod listings;
-mod lost_pages;
 mod metadata;
+mod names;
 mod pages;
-mod policy;
-mod records;
-mod rereads;
-mod resizes;
-mod turns;
+mod work;
 
-pub use byte_ranges::PageSize;
+pub use attributes::Answer;
 pub use delays::Delay;
-pub(super) use linux::{Linux, block_on};
-pub use policy::PagePolicy;
-
-/// How long a page invalidation gets before a second attempt starts. Pages are requested in bursts,
-/// and each blocked attempt keeps a thread.
-const RETRY_DELAY: Duration = Duration::from_millis(1);
-/// A write-back can be held up by a truncation, which is held up by earlier write-backs.
-const WRITE_BACK_ROUNDS: u32 = 3;
-/// A late write-back that has waited this long for its lock may be part of a deadlock.
-const LATE_WRITE_BACK: Duration = Duration::from_secs(1);
-/// How long a lock waits for listings to be dropped. A thread keeps a page of one locked while it
-/// copies entries to its buffer, and a fault there can wait for the lock. After that, the
-/// [readers of the listing wait](late_drops) instead.
-const LISTINGS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The first pause between two checks of whether a listing has been dropped.
-const LISTINGS_POLL: Duration = Duration::from_micros(50);
-
-/// The kernel's side of a mount: notifications, evidence about threads, and time.
-///
-/// The `async` methods can block. Linux implements them as blocking calls, and the simulator
-/// suspends them.
-#[expect(async_fn_in_trait, reason = "each future stays on the thread that made it")]
-pub trait Kernel {
-    /// The clock by which the kernel's TTLs expire.
-    fn now(&self) -> Instant;
-
-    /// Pauses the calling task.
-    async fn sleep(&self, duration: Duration);
-
-    /// Whether an entry can be expired without unmounting what is mounted on it (Linux 6.2).
-    fn can_expire_entries(&self) -> bool;
-
-    /// Expires a directory entry. Waits for the directory's inode lock.
-    async fn expire_entry(&self, dir: Ino, name: &[u8]) -> io::Result<Notified>;
-
-    /// Invalidates an inode's attributes and ACLs. The kernel then discards the replies to GETATTR,
-    /// LOOKUP and ACL requests that it has already sent for the inode.
-    fn invalidate_attributes(&self, ino: Ino) -> io::Result<Notified>;
-
-    /// Invalidates an inode's attributes and ACLs, and drops the pages of a byte range. Waits for
-    /// locked pages, and writes back dirty ones.
-    async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified>;
-
-    /// Has the kernel write a file's dirty pages back in large requests, if it can. An invalidation
-    /// would send each page by itself.
-    async fn write_back(&self, ino: Ino);
-
-    /// Whether the mount has the privileges to reach its own files.
-    fn may_stat_own_files(&self) -> bool;
-
-    /// The size that the kernel has cached for a file, if the mount can reach its own files.
-    async fn cached_size(&self, ino: Ino) -> Option<u64>;
-
-    /// Makes the kernel send a GETATTR for a file, from another thread, if the mount can reach its
-    /// own files.
-    fn ask_for_attributes(&self, ino: Ino);
-
-    /// Whether a page can be dropped while a copy of it is still being written back (before Linux
-    /// 6.16).
-    fn writes_back_copies(&self) -> bool;
-
-    /// Waits until the mount has received the requests that the kernel has queued so far.
-    async fn drain_requests(&self);
-
-    /// Observes a thread, and returns only what can be proven about it.
-    async fn observe(&self, thread: u32) -> Observed;
-
-    /// The number of read calls from which a thread has returned, if that can be learned.
-    async fn completed_reads(&self, thread: u32) -> Option<u64>;
-}
-
-/// The observed activity of a thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Observed {
-    /// It has exited, or is in no call that can receive entries or attributes.
-    LeftCall,
-    /// It sleeps interruptibly, and has run since any earlier wake-up.
-    Asleep,
-    /// It sleeps otherwise, such as for a locked page, and has run since any earlier wake-up.
-    Blocked,
-    /// Nothing is proven.
-    Unknown,
-}
-
-/// A step for the owner to take.
-#[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most are requests, and are passed on at once")]
-pub enum Action {
-    /// Submit this request to the client.
-    Submit(RequestId, Request<Buffer>),
-    /// Fail this request, which the client has not seen.
-    Fail(RequestId, OpError),
-    /// [Run](Coherence::run) this task on a thread that may block.
-    Run(Task),
-    /// Report to the client that the reply barrier of this invalidation has passed.
-    RepliesApplied(Invalidation),
-    /// Report to the client that this invalidation is complete.
-    Invalidated(Invalidation),
-    /// Report that [`Coherence::invalidate_all`] is complete.
-    AllInvalidated,
-    /// Report that [`Coherence::drop_snapshot_pages`] with this number is complete.
-    SnapshotPagesDropped(u64),
-}
-
-/// Work that can block in the kernel.
-#[derive(Debug)]
-pub struct Task(Work);
-
-#[derive(Debug)]
-enum Work {
-    InvalidateMetadata(Invalidation),
-    InvalidateAllAttributes,
-    InvalidateAll,
-    ExpireEntry(EntryKey),
-    /// Drops the cached listing of a directory, and then sets the flag.
-    DropListing(Ino, Arc<AtomicBool>),
-    /// Drops the cached listing of a directory, and then submits this open of it.
-    DropListingAndOpen(Ino, RequestId, Box<Request<Buffer>>),
-    InvalidatePages(InvalidationId),
-    /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
-    RetryPages(InvalidationId),
-    WatchLateWriteBack(RequestId, Ino),
-    /// Submits a GETATTR that announces a read, when that may begin.
-    AdmitReader(RequestId),
-}
-
-impl From<Work> for Action {
-    fn from(work: Work) -> Action {
-        Action::Run(Task(work))
-    }
-}
+pub(super) use kernel::linux::{Linux, block_on, monotonic_now};
+pub use kernel::{Kernel, Observed};
+pub use pages::{PagePolicy, PageSize};
+pub use work::{Action, Task};
 
 /// A request's effect on the kernel's caches. Kept from [`Coherence::begin`] until the reply.
 #[derive(Debug, Default)]
 pub struct Tracked {
     thread: u32,
+    user: u32,
     subject: Subject,
     role: Role,
     listing: Listing,
     changed_dirs: [Option<Ino>; 2],
     changed_file: Option<Ino>,
-    resize: Option<resizes::Step>,
     replaced: Option<Replaced>,
-    turn: Turn,
+    call: Call,
+    /// The lookup that is in progress in its place.
+    name_check: Option<Box<Check>>,
     is_direct: bool,
     is_paged_read: bool,
     /// The time of day at its arrival.
@@ -240,12 +126,7 @@ impl Tracked {
 
     /// The user of the calling thread.
     pub(super) fn user(&self) -> u32 {
-        self.turn.user()
-    }
-
-    /// Whether it is a page read that fails only to make the kernel repeat it.
-    pub(super) fn is_refused(&self) -> bool {
-        self.turn.is_refused()
+        self.user
     }
 }
 
@@ -265,7 +146,7 @@ pub struct Outcome<'a> {
 pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
-    turns: Turns,
+    attributes: Attributes,
     listings: Mutex<Listings>,
     listers: Mutex<Listers>,
     late_drops: Mutex<LateDrops>,
@@ -279,7 +160,7 @@ impl Coherence {
         Coherence {
             metadata: Metadata::default(),
             pages: Mutex::new(Pages::new(page_size)),
-            turns: Turns::new(page_size),
+            attributes: Attributes::new(page_size),
             listings: Mutex::default(),
             listers: Mutex::default(),
             late_drops: Mutex::default(),
@@ -288,13 +169,18 @@ impl Coherence {
     }
 
     /// Records a request, in the order in which the kernel sent them.
-    pub fn begin(&self, id: RequestId, request: &Request<Buffer>, details: Details) -> Tracked {
+    pub fn begin(
+        &self,
+        now: Instant,
+        (id, request): (RequestId, &Request<Buffer>),
+        details: Details,
+    ) -> Tracked {
         let op = &request.op;
         let thread = request.caller.pid;
-        let turn = self.turns.begin(id, request, details);
+        let call = self.attributes.begin(id, request, details);
 
         let mut subject = self.begin_subject(op, details);
-        let resize = self.metadata.begin(thread, op, &mut subject);
+        self.metadata.begin(now, thread, op, &mut subject);
 
         let role = Role::of(op);
         match role {
@@ -319,14 +205,15 @@ impl Coherence {
             Op::ReadPages { ino, handle, .. } if locked(&self.pages).is_paged(ino, handle));
         Tracked {
             thread,
+            user: request.caller.uid,
             subject,
             role,
             listing,
             changed_dirs: op.changed_dirs(),
             changed_file: changed_file(op),
-            resize,
             replaced: Replaced::by(op),
-            turn,
+            call,
+            name_check: None,
             is_direct: details.is_direct,
             is_paged_read,
             time: request.now,
@@ -362,10 +249,9 @@ impl Coherence {
         id: RequestId,
         mut request: Request<Buffer>,
     ) -> Vec<Action> {
-        request = match self.turns.enqueue(|| kernel.now(), id, request) {
-            Ok(request) => request,
-            Err(action) => return vec![*action],
-        };
+        if !self.attributes.enqueue(id, &mut request) {
+            return vec![Action::Fail(id, OpError::Again)];
+        }
 
         if let Op::Readdir { ino, handle, from, omit, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
@@ -410,19 +296,17 @@ impl Coherence {
     }
 
     /// Takes back a request that has not come back from [`enqueue`](Self::enqueue) yet, so that it
-    /// can be failed. Returns whether it did.
+    /// can be failed. Returns whether it did. A delayed GETATTR ends soon by itself.
     pub fn withdraw(&self, id: RequestId, tracked: &Tracked) -> bool {
+        self.attributes.abandon(id);
         matches!(tracked.role, Role::Queued(ino) if locked(&self.pages).withdraw(ino, id))
             || locked(&self.late_drops).withdraw(id)
-            || self.turns.withdraw(id)
     }
 
     /// Records whether a request waits for offline data. No invalidation waits for it meanwhile:
     /// the stage may need that.
     pub fn set_paused(&self, id: RequestId, tracked: &Tracked, is_paused: bool) {
-        if is_paused {
-            self.turns.pause(&tracked.turn);
-        }
+        self.attributes.set_paused(&tracked.call, is_paused);
         match tracked.role {
             Role::WritesBack(_) if is_paused => locked(&self.pages).end_write_back(id, true),
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
@@ -456,23 +340,10 @@ impl Coherence {
         locked(&self.pages).rereads.report(kernel.now())
     }
 
-    /// Writes back and drops a file's pages, except those that are yet to be read. Can block.
-    pub async fn drop_pages(&self, kernel: &impl Kernel, ino: Ino) {
-        let ranges = locked(&self.pages).readable(ino);
-        for range in ranges {
-            let notification = kernel.invalidate_pages(ino, range);
-            // An error means that the connection has ended.
-            let _ = self.turns.notify(kernel, ino, false, notification).await;
-        }
-
-        if kernel.writes_back_copies() {
-            self.await_write_backs(kernel, ino).await;
-        }
-    }
-
     /// Invalidates the attributes of a file that has changed without the kernel's knowledge.
     pub fn invalidate_attributes(&self, kernel: &impl Kernel, ino: Ino) {
-        self.turns.invalidate_attributes(kernel, ino);
+        // An error means that the connection has ended.
+        let _ = kernel.invalidate_attributes(ino);
     }
 
     /// Records a reply after its [delay](Self::delay), and has `write` send it, with the TTLs that
@@ -486,16 +357,9 @@ impl Coherence {
         write: impl FnOnce(&ReplyTtl, Option<Caching>),
     ) -> Vec<Action> {
         // Without a TTL the kernel sends a GETATTR before it uses cached pages. Late drops hold
-        // that request, and turns learn of a reader from it.
+        // that request.
         if !outcome.ttl.attributes.is_zero() && !locked(&self.late_drops).is_empty() {
             outcome.ttl.attributes = Duration::ZERO;
-        }
-        if tracked.turn.forbids_ttl() {
-            outcome.ttl.attributes = Duration::ZERO;
-        }
-        // The client knows only of its own waits, and not of those for a turn.
-        if tracked.turn.may_be_discarded() {
-            outcome.ttl.is_prompt = false;
         }
 
         let mut actions = Vec::new();
@@ -528,146 +392,18 @@ impl Coherence {
         }
 
         let Tracked { thread, subject, .. } = tracked;
-        self.metadata.reply(kernel, &self.turns, (*thread, subject), outcome, |ttl| {
+        self.metadata.reply(kernel, (*thread, subject), outcome, |ttl| {
             self.note_attribute_use(kernel, tracked, Outcome { ttl: *ttl, ..outcome });
             write(ttl, caching);
         });
 
-        self.turns.on_written(|| kernel.now(), &tracked.turn);
-        if let Some(step) = tracked.resize {
-            self.metadata.end_step(kernel.now(), step);
-        }
+        self.attributes.on_written(&tracked.call);
         if let Some(crash_state) = self.crash_state.get()
             && let Ok(Reply::Opened(handle) | Reply::Created(_, handle)) = outcome.result
         {
             crash_state.end_open(*handle);
         }
         actions
-    }
-
-    /// Records a reply's effect on cached pages, and adds what follows from it to `actions`.
-    /// Returns the use of the page cache, if the reply opens a file.
-    fn record_pages(
-        &self,
-        kernel: &impl Kernel,
-        policy: PagePolicy,
-        (id, tracked): (RequestId, &Tracked),
-        outcome: Outcome<'_>,
-        actions: &mut Vec<Action>,
-    ) -> Option<Caching> {
-        if let Some(ino) = tracked.changed_file
-            && let Some(replaced) = tracked.replaced.clone()
-        {
-            locked(&self.pages).note_replaced(ino, replaced, outcome.result);
-        }
-
-        let mut caching = None;
-        match (tracked.role, outcome.result) {
-            (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
-                caching = Some(self.open(policy, tracked, (ino, *handle), access, &outcome.ttl));
-            }
-            (Role::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
-                let file = (attr.ino, *handle);
-                caching = Some(self.open(policy, tracked, file, access, &outcome.ttl));
-            }
-            (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
-                let mut pages = locked(&self.pages);
-                pages.count_read(|| kernel.now(), ino, id, *bytes);
-                actions.extend(pages.dequeue(ino, id, Some(*bytes)));
-            }
-            (Role::Queued(ino), _) => actions.extend(locked(&self.pages).dequeue(ino, id, None)),
-            (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
-            (Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Releases(_), _) => {}
-        }
-
-        // The new handle is recorded by now, so the file never counts as closed in between.
-        if let Role::Opens(Some(ino), _) = tracked.role {
-            locked(&self.pages).end_open(ino);
-        }
-        caching
-    }
-
-    /// Records a new handle. Returns its use of the page cache.
-    fn open(
-        &self,
-        policy: PagePolicy,
-        tracked: &Tracked,
-        (ino, handle): (Ino, Handle),
-        access: OpenAccess,
-        ttl: &ReplyTtl,
-    ) -> Caching {
-        let most = policy.most_for(tracked, (ino, access), ttl);
-        let mut pages = locked(&self.pages);
-        let caching = pages.open((ino, handle), access, most);
-
-        // The size of a file in a snapshot never changes.
-        if caching == Caching::ReadThrough && InoKind::of(ino) != InoKind::InView {
-            self.turns.open((ino, handle), ttl.file_state, ttl.is_prompt, pages.has(ino));
-        }
-        caching
-    }
-
-    /// Records what a reply shows about the use of attributes in listings.
-    fn note_attribute_use(&self, kernel: &impl Kernel, tracked: &Tracked, outcome: Outcome<'_>) {
-        match (&tracked.subject, outcome.result) {
-            (Subject::Listing(_), Ok(_)) => {
-                locked(&self.listers).list(tracked.thread, outcome.listing, &outcome.ttl);
-            }
-            (Subject::Lookup((dir, _)), Ok(Reply::Entry(attr))) => {
-                locked(&self.listers).look_up(kernel.now(), tracked.thread, Some(*dir), attr.kind);
-            }
-            (Subject::Getattr(_), Ok(Reply::Attr(attr))) => {
-                locked(&self.listers).look_up(kernel.now(), tracked.thread, None, attr.kind);
-            }
-            _ => {}
-        }
-    }
-
-    /// Records a reply's effect on cached listings. Returns its use of the page cache.
-    fn record_listing(
-        &self,
-        kernel: &impl Kernel,
-        tracked: &Tracked,
-        Outcome { result, listing, ttl }: Outcome<'_>,
-        actions: &mut Vec<Action>,
-    ) -> Option<Caching> {
-        let listings = || locked(&self.listings);
-
-        // The kernel notices these changes, but not a new `..` in a directory that has moved.
-        for dir in tracked.changed_dirs.into_iter().flatten() {
-            listings().change(dir);
-        }
-        if tracked.changed_dirs[0] != tracked.changed_dirs[1] {
-            for moved in ttl.renamed.into_iter().flatten() {
-                if listings().change(moved) {
-                    actions.push(drop_listing(moved));
-                }
-            }
-        }
-
-        match (tracked.listing, result) {
-            (Listing::Opens(dir), Ok(Reply::Opened(handle))) => {
-                Some(listings().open(kernel.now(), tracked.thread, dir, *handle))
-            }
-            (Listing::Lists { dir, handle, from }, Ok(Reply::Bytes)) => {
-                let now = kernel.now();
-                let is_cached = listings().list(now, (dir, handle, from), listing, ttl.attributes);
-                if is_cached { None } else { Some(Caching::Bypass) }
-            }
-            (Listing::Stats, Ok(_)) => {
-                if let Some(dir) = listings().stat(tracked.thread) {
-                    actions.push(drop_listing(dir));
-                }
-                None
-            }
-            (Listing::LooksUp(dir), Ok(Reply::Entry(_))) => {
-                if listings().look_up(dir) {
-                    actions.push(drop_listing(dir));
-                }
-                None
-            }
-            _ => None,
-        }
     }
 
     /// Takes the client's request to invalidate what is cached under a lock.
@@ -689,7 +425,6 @@ impl Coherence {
     /// Invalidates what it can when the lease has expired. Pages that may be dirty stay, unless the
     /// loss `is_permanent`.
     pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
-        self.turns.lose_locks();
         let mut actions = Vec::new();
         actions.extend(locked(&self.pages).lose_lease(is_permanent));
 
@@ -739,21 +474,15 @@ impl Coherence {
         locked(&self.pages).has_uncovered()
     }
 
-    /// Whether a thread may still change the size of a paged file, or hold a page that was dropped.
-    /// That cannot be saved either, but ends within a second if no request is served.
-    pub fn awaits_threads(&self, now: Instant) -> bool {
-        self.turns.awaits_threads(now)
-    }
-
     /// Saves the records. No request or task is in progress, and `now` is the kernel's time.
     pub fn save(&self, now: Instant, records: &mut Vec<Record>) {
-        // A late drop has a task, and the listers only save requests. The turns follow from the
-        // open files.
+        // A late drop has a task, and the listers only save requests. The files in use are
+        // the open ones.
         let Coherence {
             metadata,
             pages,
             listings,
-            turns: _,
+            attributes: _,
             listers: _,
             late_drops: _,
             crash_state: _,
@@ -769,12 +498,11 @@ impl Coherence {
         locked(&self.pages).restore(record);
         locked(&self.listings).restore(record);
 
-        // No record says whether a read-only handle is paged, so each may be.
-        if let Record::PageUser { ino, handle, access } = *record
-            && !access.writes()
-            && InoKind::of(ino) != InoKind::InView
-        {
-            self.turns.open((ino, handle), None, false, self.has_pages(ino));
+        // No record says whether a read-only handle is paged, or whether its readers hold a page.
+        if let Record::PageUser { ino, handle, access } = *record {
+            let is_paged = !access.writes();
+            let opened = Opened { ino, handle, known: None, is_paged, pages_end: Some(0) };
+            self.attributes.open(None, opened);
         }
     }
 
@@ -783,175 +511,6 @@ impl Coherence {
         locked(&self.pages).set_crash_state(crash_state.clone());
         locked(&self.listings).crash_state = crash_state.clone();
         let _ = self.crash_state.set(crash_state.clone());
-    }
-
-    /// Runs a task to its end, and passes what follows from it to `perform`.
-    pub async fn run(&self, kernel: &impl Kernel, task: Task, perform: impl Fn(Action)) {
-        match task.0 {
-            Work::InvalidateMetadata(invalidation) => {
-                self.invalidate_metadata(kernel, invalidation, &perform).await;
-            }
-            Work::DropListing(dir, is_done) => {
-                // An error means that the connection has ended.
-                let _ = kernel.invalidate_pages(dir, 0..u64::MAX).await;
-                is_done.store(true, Ordering::SeqCst);
-
-                let held = locked(&self.late_drops).end();
-                for (id, request) in held {
-                    perform(Action::Submit(id, request));
-                }
-            }
-            Work::DropListingAndOpen(dir, id, request) => {
-                // An error means that the connection has ended.
-                let _ = kernel.invalidate_pages(dir, 0..u64::MAX).await;
-                locked(&self.listings).end_drop(dir, id);
-                perform(Action::Submit(id, *request));
-            }
-            Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel, &self.turns),
-            Work::InvalidateAll => {
-                self.metadata.await_expiry(kernel).await;
-                self.metadata.invalidate_all(kernel, &self.turns);
-                let dirs = locked(&self.listings).outdate(..);
-                self.drop_listings(kernel, dirs, &perform).await;
-                let next = locked(&self.pages).invalidate_all();
-                perform(next);
-            }
-            // This only provokes a request. If it fails, the barrier waits for the TTL.
-            Work::ExpireEntry((dir, name)) => drop(kernel.expire_entry(dir, &name).await),
-            Work::InvalidatePages(id) => self.invalidate_pages(kernel, id, &perform).await,
-            Work::RetryPages(id) => {
-                kernel.sleep(RETRY_DELAY).await;
-                self.invalidate_pages(kernel, id, &perform).await;
-            }
-            Work::AdmitReader(id) => {
-                if let Some(request) = self.turns.admit_reader(kernel, id).await {
-                    perform(Action::Submit(id, request));
-                }
-            }
-            Work::WatchLateWriteBack(id, ino) => {
-                self.watch_late_write_back(kernel, id, ino, &perform).await;
-            }
-        }
-    }
-
-    /// Invalidates entries, attributes and ACLs. The last invalidation of a revoke also covers
-    /// listings, after the reply barrier: dropping one makes the kernel discard attributes.
-    async fn invalidate_metadata(
-        &self,
-        kernel: &impl Kernel,
-        invalidation: Invalidation,
-        perform: &impl Fn(Action),
-    ) {
-        let dirs = if invalidation.includes_entries {
-            Vec::new()
-        } else {
-            locked(&self.listings).release(&invalidation.name)
-        };
-        self.metadata.invalidate(kernel, invalidation, &self.turns, perform).await;
-        self.drop_listings(kernel, dirs, perform).await;
-
-        let next = self.metadata.finish(&invalidation);
-        perform(Action::Invalidated(invalidation));
-        if let Some(next) = next {
-            perform(Work::InvalidateMetadata(next).into());
-        }
-    }
-
-    /// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].
-    async fn drop_listings(&self, kernel: &impl Kernel, dirs: Vec<Ino>, perform: &impl Fn(Action)) {
-        for dir in dirs {
-            let is_done = Arc::default();
-            let deadline = kernel.now().plus(LISTINGS_TIMEOUT);
-            perform(Work::DropListing(dir, Arc::clone(&is_done)).into());
-
-            let mut pause = LISTINGS_POLL;
-            while !is_done.load(Ordering::SeqCst) && kernel.now() < deadline {
-                kernel.sleep(pause).await;
-                pause = RETRY_DELAY.min(2 * pause);
-            }
-            locked(&self.late_drops).add(dir, &is_done);
-        }
-    }
-
-    /// Makes an attempt at each file that an invalidation has left, until another overtakes it.
-    async fn invalidate_pages(
-        &self,
-        kernel: &impl Kernel,
-        id: InvalidationId,
-        perform: &impl Fn(Action),
-    ) {
-        loop {
-            let Some(attempt) = locked(&self.pages).attempt(id) else { return };
-            let ino = attempt.ino;
-            let is_for_lock = attempt.is_for_lock;
-            if attempt.may_be_dirty {
-                kernel.write_back(ino).await;
-            }
-
-            let page_drop = if attempt.is_complete { self.turns.begin_drop(ino) } else { None };
-            for range in attempt.ranges {
-                let notification = kernel.invalidate_pages(ino, range);
-                // An error means that the connection has ended, and nothing more can be done.
-                let _ = self.turns.notify(kernel, ino, is_for_lock, notification).await;
-                if !locked(&self.pages).is_at(id, ino) {
-                    return;
-                }
-            }
-            if let Some(begun) = page_drop {
-                self.turns.end_drop(kernel.now(), ino, begun);
-            }
-
-            if attempt.may_be_dirty && kernel.writes_back_copies() {
-                self.await_write_backs(kernel, ino).await;
-            }
-
-            let next = locked(&self.pages).finish_attempt(id, ino);
-            match next {
-                // This task goes on with the next file itself.
-                Some(Action::Run(_)) => {}
-                Some(action) => return perform(action),
-                None => return,
-            }
-        }
-    }
-
-    /// Waits for the write-backs that the kernel started before it dropped a file's pages. One that
-    /// it still holds back is missed, which is why the mount warns about such kernels.
-    async fn await_write_backs(&self, kernel: &impl Kernel, ino: Ino) {
-        for _ in 0..WRITE_BACK_ROUNDS {
-            kernel.drain_requests().await;
-            let in_flight = locked(&self.pages).write_backs(ino);
-            for id in in_flight {
-                while locked(&self.pages).is_writing_back(id) {
-                    kernel.sleep(RETRY_DELAY).await;
-                }
-                // Gives the kernel time to send what it held back for this request.
-                kernel.sleep(RETRY_DELAY).await;
-            }
-        }
-    }
-
-    /// Breaks the deadlock around a write-back that arrives after its lock was released. A reader
-    /// locks the page and waits for the write-back, the write-back waits for the cluster lock, and
-    /// that can wait for the page to be dropped.
-    async fn watch_late_write_back(
-        &self,
-        kernel: &impl Kernel,
-        id: RequestId,
-        ino: Ino,
-        perform: &impl Fn(Action),
-    ) {
-        loop {
-            kernel.sleep(LATE_WRITE_BACK).await;
-            if !locked(&self.pages).is_writing_back(id) {
-                return;
-            }
-
-            let actions = locked(&self.pages).skip_file(ino);
-            for action in actions {
-                perform(action);
-            }
-        }
     }
 }
 
@@ -968,9 +527,4 @@ fn changed_file(op: &Op) -> Option<Ino> {
         | Op::Removexattr { ino, .. } => Some(ino),
         _ => None,
     }
-}
-
-/// A drop of a directory's cached listing that no lock waits for.
-fn drop_listing(dir: Ino) -> Action {
-    Work::DropListing(dir, Arc::default()).into()
 }

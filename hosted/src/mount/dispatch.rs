@@ -28,11 +28,9 @@
 
 use super::DataLog;
 use super::atime::AtimeQueue;
-use super::blocking_pool::BlockingPool;
 use super::buffers::{BufferPool, PoolBuf};
 use super::client::{Client, ClientHandle};
-use super::coherence::failed_writes::{FailedWrites, write_handle};
-use super::coherence::{Action, Coherence, Linux, PageSize};
+use super::coherence::{Action, Coherence, Linux, PageSize, monotonic_now};
 use super::control::status::{RequestStats, RequestTimer};
 use super::control::{queries, quotas};
 use super::interrupts::Interrupts;
@@ -40,14 +38,18 @@ use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
-use crate::fuse::{Buffer, CopyRange, Details, Filesystem, Replies, holds_reader_token, verdict};
+use crate::fuse::{
+    Buffer, CopyRange, Details, Filesystem, Replies, holds_reader_token, verdict, wall_clock,
+};
 use crate::mount::exports::DiskExports;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::platform::async_writes::AsyncWriter;
 use crate::sync::locked;
+use crate::sys::blocking_pool::BlockingPool;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use failed_writes::{FailedWrites, write_handle};
 use filler::Filler;
 use internal::IS_STEP_OWED;
 use outrider_core::client::op::archive::ArchiveOp;
@@ -77,6 +79,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
+mod failed_writes;
 mod failures;
 mod faults;
 mod filler;
@@ -393,13 +396,18 @@ impl<H: ClientHandle> Dispatcher<H> {
         let pending = Pending { subject: request.op.subject(), ..pending };
         let changed = Changed::of(&request.op);
         let details = match self.replies.get() {
-            Some(replies) if inbox.is_none() => replies.details(id),
+            Some(replies) if inbox.is_none() => Details {
+                is_copy: copying.is_some(),
+                own_call: replies.own_call(request.caller.pid),
+                ..replies.details(id)
+            },
             Some(_) | None => Details { is_internal: true, ..Details::default() },
         };
         let is_ioctl = details.is_ioctl
             && (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
                 || !changed.is_empty());
-        let tracked = self.coherence.begin(id, &request, Details { is_ioctl, ..details });
+        let details = Details { is_ioctl, ..details };
+        let tracked = self.coherence.begin(monotonic_now(), (id, &request), details);
         let is_direct_read = matches!(request.op, Op::Read { .. });
         let changed = match request.op {
             _ if is_ioctl => changed,
@@ -446,6 +454,12 @@ impl<H: ClientHandle> Dispatcher<H> {
         let request = Request { caller, now: time, op, buffer: None };
         // The client rejects a FORGET only after it has shut down.
         self.drive_client(|client, now| drop(client.submit(now, id, request)));
+    }
+
+    /// Has the client forget one lookup that the kernel does not get.
+    fn forget_lookup(&self, ino: Ino) {
+        let (caller, op) = (Caller::checked(0, 0, 0), Op::Forget { ino, lookups: 1 });
+        self.forget(RequestId(0), Request { caller, now: wall_clock(), op, buffer: None });
     }
 
     /// Records a file lock request, and passes it to the client.

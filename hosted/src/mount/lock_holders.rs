@@ -16,7 +16,7 @@
 use super::rejoin::Inquiry;
 use crate::sync::locked;
 use crate::sys::log::warn;
-use crate::sys::procfs::Process;
+use crate::sys::procfs::{self, Process};
 use outrider_core::format::Ino;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::time::{ClockId, clock_gettime};
@@ -121,9 +121,7 @@ impl LockHolders {
             let info = process.read(&format!("fdinfo/{}", entry.file_name().display()));
             let Some(info) = unless_closed(info)? else { continue };
             // Since Linux 5.14 this spares other file systems, which may hang, the call below.
-            let number =
-                info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok());
-            if number.is_some_and(|ino| !is_listed(ino)) {
+            if procfs::inode_number(&info).is_some_and(|ino| !is_listed(ino)) {
                 continue;
             }
             // With these flags the kernel sends no request to a FUSE mount.

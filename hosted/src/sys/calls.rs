@@ -105,15 +105,6 @@ pub fn sleep_state(thread: u32) -> Option<char> {
     thread.read("syscall").ok().filter(|line| line.contains("0x")).and_then(|_| thread.state())
 }
 
-/// The number of read calls from which a thread has returned. Blocks while its process is in
-/// execve(2).
-#[must_use]
-pub fn completed_reads(thread: u32) -> Option<u64> {
-    // The file `io` beside `task` counts the whole process.
-    let counters = Process::thread(thread)?.read(&format!("task/{thread}/io")).ok()?;
-    counters.lines().find_map(|line| line.strip_prefix("syscr: "))?.parse().ok()
-}
-
 fn parse(line: &str) -> Call {
     let mut fields = line.split_ascii_whitespace();
     let number = fields.next().and_then(|number| number.parse::<libc::c_long>().ok());
@@ -136,7 +127,7 @@ fn parse(line: &str) -> Call {
 
 #[cfg(test)]
 mod tests {
-    use super::{Call, completed_reads, has_exited, is_in_unrelated_call, libc, parse};
+    use super::{Call, has_exited, is_in_unrelated_call, libc, parse};
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
@@ -154,15 +145,6 @@ mod tests {
             assert_eq!(call(libc::SYS_wait4, tail), Call::Unknown);
         }
         assert_eq!([parse("running\n"), parse("")], [Call::Unknown, Call::Unknown]);
-    }
-
-    #[test]
-    fn reads_of_other_threads_do_not_count() {
-        let own = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
-        let count = move || completed_reads(own).unwrap();
-        let seen_by_other = std::thread::spawn(move || [count(), count()]).join().unwrap();
-        assert_eq!(seen_by_other[0], seen_by_other[1]);
-        assert!(count() < count());
     }
 
     #[test]

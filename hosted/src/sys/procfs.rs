@@ -269,6 +269,12 @@ impl Status {
         (mask("SigPnd") | mask("ShdPnd")) & !survived != 0
     }
 
+    /// Whether it runs, or waits for a processor.
+    #[must_use]
+    pub fn is_runnable(&self) -> bool {
+        field(&self.0, "State").is_some_and(|state| state.starts_with('R'))
+    }
+
     /// Whether it has exited and is not reaped yet.
     #[must_use]
     pub fn is_zombie(&self) -> bool {
@@ -301,6 +307,12 @@ impl Status {
     fn mask(&self, name: &str) -> Option<u64> {
         u64::from_str_radix(field(&self.0, name)?, 16).ok()
     }
+}
+
+/// The inode number in a descriptor's `fdinfo`, which has it since Linux 5.14.
+#[must_use]
+pub fn inode_number(fdinfo: &str) -> Option<u64> {
+    field(fdinfo, "ino")?.parse().ok()
 }
 
 /// The value of the line `name: value`.

@@ -66,14 +66,18 @@ pub mod threads;
 /// Maximum size of one READ or WRITE, as a mount's `max_pages` would set it.
 pub const IO_BYTES: u32 = 8 << 10;
 
-/// The longest stall of a thread: below the delay that the mount allows for.
+/// The longest ordinary stall of a thread.
 const STALL_MAX: Duration = Duration::from_millis(120);
+/// The longest stall of a starved thread: beyond every time that the mount or its locks wait.
+const STARVATION_MAX: Duration = Duration::from_secs(5);
 
 /// How a host's threads are delayed, and how its kernel differs from others.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Behaviour {
     /// A thread stalls before it applies a reply.
     pub stalls: Chance,
+    /// A stall of a program's thread lasts for up to seconds.
+    pub starves: Chance,
     /// The mount's threads stall too, between the client's reply and writing it.
     pub is_mount_slow: bool,
     /// The mount invalidates the caches only at a rejoin, and not when its lease expires.
@@ -86,7 +90,7 @@ pub struct Behaviour {
     pub page_order: PageOrder,
     /// It keeps each file's size as Linux does, so that programs can read through the page cache.
     pub reads_pages: bool,
-    /// The mount can see a file's cached size, and make it ask for the attributes.
+    /// The mount can make system calls on its own files, as root can.
     pub reaches_own_files: bool,
     /// The mount's records of its caches are saved and restored in an idle exchange.
     pub reloads: Chance,
@@ -156,10 +160,16 @@ struct ProcessState {
     is_idle: bool,
     /// It waits for a locked page.
     is_blocked: bool,
-    /// The reads through the page cache from which it has returned.
-    completed_reads: u64,
-    /// How much longer it may be stalled in its call, if that is limited.
-    stall_left: Option<Duration>,
+    /// It waits for an inode's lock.
+    is_locking: bool,
+    /// It is runnable, and gets no processor.
+    is_stalled: bool,
+    /// The processor time that it has used.
+    run_time: Duration,
+    /// Its next stall is certain, and lasts this long.
+    next_stall: Option<Duration>,
+    /// The files that it has opened.
+    opened: BTreeSet<Ino>,
     /// `/proc` would show it with a locked file open.
     has_lock_file: bool,
     last_reply: ReplyCacheInfo,
@@ -206,10 +216,12 @@ pub struct Counts {
     pub reloads: u64,
     /// Pages of several blocks that were written back.
     pub large_write_backs: u64,
-    /// Page reads that the mount has refused.
-    pub refused_reads: u64,
-    /// The mount's own requests for attributes.
-    pub own_stats: u64,
+    /// Stalls that have lasted for up to seconds.
+    pub starvations: u64,
+    /// The mount's calls on its own files.
+    pub own_calls: u64,
+    /// Its listings of the threads, for grace periods.
+    pub grace_periods: u64,
 }
 
 /// One kernel's state for one mount.
@@ -234,8 +246,8 @@ struct State {
     /// Held across renames from one directory to another.
     rename: RwSem,
     processes: BTreeMap<Pid, ProcessState>,
-    /// The files whose attributes the mount wants the kernel to ask for.
-    own_stats: Vec<Ino>,
+    /// The wakeups of the mount's tasks.
+    wakeups: u64,
     aborted: bool,
     /// Logical times of the last exchange, and of the last known valid lease.
     exchanged: u64,
@@ -412,6 +424,30 @@ impl State {
         }
     }
 
+    /// Whether a thread sleeps for a request.
+    fn awaits_reply(&self, pid: Pid) -> bool {
+        self.requests.values().any(|request| {
+            let is_unanswered = matches!(request.stage, Stage::Queued | Stage::InFlight);
+            request.pid == Some(pid) && !request.is_readahead && is_unanswered
+        })
+    }
+
+    /// The processor time of a thread, if it is runnable.
+    fn run_time(&self, pid: Pid) -> Option<Duration> {
+        let process = self.processes.get(&pid)?;
+        let sleeps = process.is_idle || process.is_blocked || process.is_locking;
+        (!sleeps && !self.awaits_reply(pid)).then_some(process.run_time)
+    }
+
+    /// Gives this time to the threads that compute.
+    fn charge_run_time(&mut self, elapsed: Duration) {
+        let computing = self.processes.iter().filter(|(_, process)| !process.is_stalled);
+        let computing = computing.map(|(pid, _)| *pid).filter(|pid| self.run_time(*pid).is_some());
+        for pid in Vec::from_iter(computing) {
+            self.processes.entry(pid).and_modify(|process| process.run_time += elapsed);
+        }
+    }
+
     /// Called for a reply that the client has made since the last exchange, and so under its lease.
     fn prove_lease(&mut self) {
         if self.replies_prove_lease && !self.aborted {
@@ -472,7 +508,7 @@ impl Kernel {
             in_lookup: BTreeSet::new(),
             rename: RwSem::default(),
             processes: BTreeMap::new(),
-            own_stats: Vec::new(),
+            wakeups: 0,
             aborted: false,
             exchanged: lease_valid_at,
             lease_valid_at,
@@ -529,6 +565,12 @@ impl Kernel {
         format!("{requests:?}, {lookups} lookups, {forgets} forgets, locks {locks:?}")
     }
 
+    /// Whether a process has this id.
+    #[must_use]
+    pub fn has_process(&self, pid: Pid) -> bool {
+        self.0.borrow().processes.contains_key(&pid)
+    }
+
     /// The time of the last tick.
     #[must_use]
     pub fn now(&self) -> Instant {
@@ -551,16 +593,36 @@ impl Kernel {
 
     /// Sometimes takes the calling thread off the processor.
     async fn preempt(&self, pid: Pid) {
-        if let Some(mut stall) = self.draw_stall() {
-            if let Some(ProcessState { stall_left: Some(left), .. }) =
-                self.0.borrow_mut().processes.get_mut(&pid)
-            {
-                stall = stall.min(*left);
-                *left -= stall;
-            }
-            self.0.borrow().counts.borrow_mut().stalls += 1;
-            let end = self.now().plus(stall);
-            until(|| (self.now() >= end || self.0.borrow().aborted).then_some(())).await;
+        let Some(stall) = self.draw_stall_of(pid) else { return };
+        self.0.borrow().counts.borrow_mut().stalls += 1;
+
+        let end = self.now().plus(stall);
+        self.update_process(pid, |process| process.is_stalled = true);
+        until(|| (self.now() >= end || self.0.borrow().aborted).then_some(())).await;
+        self.update_process(pid, |process| process.is_stalled = false);
+    }
+
+    fn draw_stall_of(&self, pid: Pid) -> Option<Duration> {
+        let mut planned = None;
+        self.update_process(pid, |process| planned = process.next_stall.take());
+        if planned.is_some() {
+            return planned;
+        }
+
+        let stall = self.draw_stall()?;
+        let State { rng, behaviour, processes, counts, .. } = &mut *self.0.borrow_mut();
+        let may_starve = behaviour.starves != Chance::default() && processes.contains_key(&pid);
+        if may_starve && rng.chance(behaviour.starves) {
+            counts.borrow_mut().starvations += 1;
+            return Some(rng.span(STALL_MAX, STARVATION_MAX));
+        }
+        Some(stall)
+    }
+
+    /// Changes the state of a process, if there is one with this id.
+    fn update_process(&self, pid: Pid, update: impl FnOnce(&mut ProcessState)) {
+        if let Some(process) = self.0.borrow_mut().processes.get_mut(&pid) {
+            update(process);
         }
     }
 
@@ -578,6 +640,7 @@ impl Kernel {
     /// Advances time by one tick.
     pub fn tick(&self, now: Instant) {
         let state = &mut *self.0.borrow_mut();
+        state.charge_run_time(now.since(state.now));
         state.now = now;
         state.ticks += 1;
         state.progress.note();

@@ -1,6 +1,7 @@
 //! Kernel cache coherence: threads on three hosts look up, list, link, rename, change owners and
 //! ACLs, and map and write pages of the same files. A thread can stall between receiving a reply
-//! and applying it. Pages have 4, 16 or 64 KiB (`page_sizes`).
+//! and applying it. Pages have 4, 16 or 64 KiB (`page_sizes`). A third of the seeds run the
+//! programs of `exact_reads` instead.
 //!
 //! # Invariants
 //!
@@ -28,15 +29,17 @@ use outrider_hosted::mount::rejoin::RejoinPolicy;
 use std::time::Duration;
 
 mod calls;
+pub(super) mod exact_reads;
 mod files;
 mod hosts;
 pub mod listings;
 mod page_sizes;
-pub(super) mod paged_reads;
 pub mod rejoin;
 pub(super) mod renames;
+pub(super) mod reopened;
 pub(super) mod rewinds;
 pub(super) mod sizes;
+pub(super) mod starved;
 
 const HOSTS: u16 = 3;
 /// How long threads start new calls.
@@ -81,6 +84,10 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 }
 
 fn world(seed: u64) -> World {
+    if seed / FIRST_SEEDS % 3 == 2 {
+        return exact_reads::world(seed);
+    }
+
     let plan = Plan::draw(seed);
     let schedule = EVENTS.draw(seed).needing(plan.features());
     let (cluster, files) = Files::make(seed, 1, schedule.features());

@@ -285,33 +285,32 @@ pub fn detector(mutant: Mutant) -> Detector {
         | OpenOvertakesDrop
         | MappedFileCountsAsClosed
         | OpeningFileCountsAsClosed => Script(scripted::REOPENED),
-        RestlessFileKeepsTtl
-        | ReadersNotAwaited
-        | FirstChangeNotAwaited
-        | ShortReadIgnored
-        | TruncationClearsCachedPage
-        | ListingChangesSize => Script(scripted::RESIZED),
-        LaggingSizeKept => Script(scripted::FOLLOWED),
+        ReplyBeforeSync
+        | RaiseNotAwaited
+        | LookupChangesSize
+        | ListingChangesSize
+        | GraceListsNobody
+        | RunnableThreadPasses => Script(scripted::FOLLOWED),
+        EmptyingTrusted | ReadBeginsBeyondEnd => Script(scripted::RESIZED),
+        SyncWithoutInodeLock => Script(scripted::ALLOCATED),
+        OpenTrustsKernel => Script(scripted::RESIZED_UNPRIVILEGED),
+        LateNameForgotten | LateAttributesKept => Script(scripted::STARVED),
         LargeFileSharesLock | OpenFileSharesLock => Script(scripted::PAGES_SEPARATED),
         CrashForgetsReaders => Hosted("forgotten_reader_is_caught"),
         WaitingWriteBlocksReads => Hosted("read_behind_a_waiting_write_is_caught"),
-        CompletedReadIgnored
-        | SlowReaderNotHeldBack
-        | DelayedAttributesSent
-        | DiscardedModeTrusted
-        | ChangeOvertakesRepeatedRead
-        | RaiseNotAwaited
-        | LoweredBeforeRaise
-        | PaddedPageKept
-        | PageReadEndsCall
-        | RevokeOvertakesNewSize
-        | UncheckedSizeTrusted
-        | DiscardedReplyCounts
-        | CatchUpEndsDuringTurn
-        | ReloadKeepsUncoveredPages
-        | NotificationOvertakesShortRead
-        | LateClearingNotAwaited => Hosted("broken_turns_are_caught"),
-        ReplyOvertakesResize => Script(scripted::STAT_BESIDE_RESIZE),
+        OvertakenReplyTrusted
+        | WriteOvertakesSync
+        | SyncAwaitsThaw
+        | SyncAwaitsRefresh
+        | OldTargetPushed
+        | LateChangeNotAwaited
+        | ChangeSetsOldSize
+        | LateClearingNotAwaited
+        | RunTimeIgnored
+        | StrangerHoldsGrace
+        | ShortReadIgnored
+        | MisplacedAppendPasses
+        | ReloadKeepsUncoveredPages => Hosted("broken_rules_for_files_in_use_are_caught"),
         StoresUnderRead | PagesWaitInFile | NoSlotForPages => Script(scripted::STORED_AND_READ),
         GreetingWithoutNonce => Script(scripted::WELCOMES_LOST),
         WriteIntoRead => Script(scripted::WRITE_DURING_READ),

@@ -47,7 +47,7 @@ pub mod unchanged;
 pub mod waiters;
 pub mod write_errors;
 
-use super::coherence::paged_reads;
+use super::coherence::{exact_reads, reopened};
 use crate::check::Violation;
 use crate::scenario::{readers, register, server};
 use crate::sim::cluster::{Cluster, leader};
@@ -93,10 +93,13 @@ pub const ALL: &[Script] = &[
     RENAME_ONTO_LINK,
     MAPPED_AND_WRITTEN,
     INVALIDATION_DURING_FAULT,
+    super::coherence::rejoin::page_faults::EVICTED,
     KERNEL_CACHES,
     STAT_BESIDE_RESIZE,
     FOLLOWED,
     RESIZED,
+    ALLOCATED,
+    STARVED,
     RESIZED_UNPRIVILEGED,
     REOPENED,
     PAGES_SEPARATED,
@@ -681,23 +684,30 @@ pub const KERNEL_CACHES: Script =
 pub const STAT_BESIDE_RESIZE: Script =
     Script { name: "stat runs beside a truncation", run: super::coherence::sizes::first_seeds };
 
-/// Threads read the end of a file through the page cache, while another host appends to it.
+/// Threads read, map and open a file, while both hosts append to it and change its mode.
 pub const FOLLOWED: Script =
-    Script { name: "a file is followed through the page cache", run: paged_reads::followed };
+    Script { name: "a file is followed through the page cache", run: exact_reads::followed };
 
-/// They do so while both hosts append to it and truncate it.
+/// They do so while both hosts also truncate it.
 pub const RESIZED: Script =
-    Script { name: "a file is resized under its readers", run: || paged_reads::resized(true) };
+    Script { name: "a file is resized under its readers", run: exact_reads::resized };
 
-/// The same on a mount that can lower the kernel's size only by short replies.
+/// They do so while a thread of their host keeps allocating it.
+pub const ALLOCATED: Script =
+    Script { name: "a file is allocated under its readers", run: exact_reads::allocated };
+
+/// They do so on a mount that cannot make calls on its own files.
 pub const RESIZED_UNPRIVILEGED: Script = Script {
     name: "a file is resized under the readers of an unprivileged mount",
-    run: || paged_reads::resized(false),
+    run: exact_reads::unprivileged,
 };
 
+/// A thread gets no processor for seconds after a reply, while another host changes what it has.
+pub const STARVED: Script =
+    Script { name: "a starved thread caches nothing old", run: super::coherence::starved::run };
+
 /// A file is opened and closed all the time, while it and its neighbour are overwritten.
-pub const REOPENED: Script =
-    Script { name: "a closed file keeps its pages", run: paged_reads::reopened };
+pub const REOPENED: Script = Script { name: "a closed file keeps its pages", run: reopened::run };
 
 /// A large file, and an open one that has lost its pages, take locks of their own.
 pub const PAGES_SEPARATED: Script =

@@ -24,8 +24,8 @@ use outrider_core::client::node::{
 };
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{
-    Answer, Caller, Op, OpBuffer, OpError, Question, Reply, ReplyTtl, Request, RequestId, Resume,
-    Verdict, WriteAt,
+    Answer, Caller, KernelCheck, Op, OpBuffer, OpError, Question, Reply, ReplyTtl, Request,
+    RequestId, Resume, Verdict, WriteAt,
 };
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
@@ -163,8 +163,8 @@ pub struct Platform {
     block_requests: u32,
     /// Number of upcoming flushes that fail.
     pub flushes_to_fail: u32,
-    /// The calling thread of each kernel-checked call.
-    threads: BTreeMap<u64, u32>,
+    /// The calling thread of each kernel-checked call, and the age of that check.
+    threads: BTreeMap<u64, (u32, KernelCheck)>,
     /// The credentials that the mount can see for those threads.
     pub visibility: Visibility,
     /// The host's `fs.protected_regular`.
@@ -267,8 +267,13 @@ impl Platform {
     /// Queues a kernel-checked call from thread `pid` and returns its id.
     pub fn call_checked(&mut self, call: Call, pid: u32) -> u64 {
         let id = self.call(call);
-        self.threads.insert(id, pid);
+        self.threads.insert(id, (pid, KernelCheck::Current));
         id
+    }
+
+    /// Sets the age of the kernel's check of such a call.
+    pub fn set_kernel_check(&mut self, id: u64, check: KernelCheck) {
+        self.threads.entry(id).and_modify(|(_, known)| *known = check);
     }
 
     /// Begins a trim, and returns its call id.
@@ -282,15 +287,16 @@ impl Platform {
 
     fn caller(&self, id: u64, call: &Call) -> Caller {
         let User { uid, gid, .. } = call.user;
-        let Some(pid) = self.threads.get(&id).copied() else { return Caller::new(uid, gid, 1) };
+        let Some(&(pid, check)) = self.threads.get(&id) else { return Caller::new(uid, gid, 1) };
         let removes = matches!(call.op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. });
-        match self.visibility {
+        let caller = match self.visibility {
             Visibility::NoThread => Caller::checked(uid, gid, 0),
             Visibility::Mapped if removes => {
                 Caller { mapped: true, ..Caller::checked(u32::MAX, u32::MAX, pid) }
             }
             Visibility::Full | Visibility::Mapped => Caller::checked(uid, gid, pid),
-        }
+        };
+        Caller { check, ..caller }
     }
 
     /// Interrupts a call. It completes soon, either normally or as interrupted.

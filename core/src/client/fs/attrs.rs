@@ -41,6 +41,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             let inode = self.inode(ino)?;
             self.check_protection(&inode, set)?;
             self.check_setattr(ino, &inode, handle, set)?;
+            if set.size.is_some() && handle.is_none() {
+                self.recheck_file(ino, &inode, WRITE)?;
+            }
             self.check_project(&inode, set.project)?;
             self.admit_chown(&inode, set)?;
             match set.size {

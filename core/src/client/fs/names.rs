@@ -540,6 +540,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             may_add(&inode)?;
         }
         self.may(&inode, open_mask(how))?;
+        self.recheck_file(ino, &inode, open_mask(how))?;
         // Here the kernel holds no lock yet, as it would during a write.
         if how.access.writes() && !how.truncate && !how.nonblocking {
             self.require_online(ino, &inode, WaitKind::Write)?;

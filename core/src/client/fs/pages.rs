@@ -28,7 +28,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let is_live = self.kind_of(ino) == InoKind::Live;
         let keeps_pages = is_live && self.cover_unchanged_pages(ino, inode);
         let lacks_own_lock = is_live && inode.size > LARGE_FILE_BYTES && !self.cx.has_inode_locks;
-        FileState { keeps_pages, lacks_own_lock, ..FileState::from(inode) }
+        let is_as_last_read = self.fs.unchanged.is_as_last_read(ino, inode);
+        FileState { keeps_pages, lacks_own_lock, is_as_last_read, ..FileState::from(inode) }
     }
 
     /// Locks a file for the read of pages that cannot become dirty.

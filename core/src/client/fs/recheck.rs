@@ -13,6 +13,8 @@
 //!   proved that the caller may do so, or that the kernel checked this same inode in this same
 //!   state.
 //! * A directory's entries do not change if the core can prove that the caller lacks access to it.
+//! * A file is not opened or truncated by path on a check that the platform doubts, if the core can
+//!   prove that the caller lacks access to it.
 //! * What the core cannot decide fails with [`OpError::Stale`], on which Linux repeats the call
 //!   once with fresh lookups.
 //!
@@ -31,7 +33,7 @@ use super::access::{Entry, READ, SEARCH, STICKY, WRITE, open_mask};
 use super::{OpAttempt, Stop};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::acl::AclKind;
-use crate::client::op::{Capability, OpError, OpenHow, Question, Verdict};
+use crate::client::op::{Capability, KernelCheck, OpError, OpenHow, Question, Verdict};
 use crate::format::item::{FileKind, Inode, Time};
 use crate::format::{Ino, Seq};
 use crate::lock::client::epochs::Epoch;
@@ -184,6 +186,20 @@ impl OpAttempt<'_, '_, '_, '_> {
         let inode = self.inode(ino)?;
         let verdict = self.access_verdict(ino, &inode, open_mask(how))?;
         self.require(verdict)
+    }
+
+    /// Checks access to a file again, if the kernel may have used an old mode or owner.
+    pub(super) fn recheck_file(&mut self, ino: Ino, inode: &Inode, mask: u8) -> Result<(), Stop> {
+        if self.caller.check == KernelCheck::Current {
+            return Ok(());
+        }
+
+        // A repeated call has asked for the attributes again, and the kernel can take them.
+        let is_refreshed = self.caller.check == KernelCheck::Doubtful && !self.task.is_first_call;
+        match self.access_verdict(ino, inode, mask)? {
+            Verdict::Unknown if is_refreshed => Ok(()),
+            verdict => self.require(verdict),
+        }
     }
 
     /// Records the result of a lookup by a thread that may be repeating a call.

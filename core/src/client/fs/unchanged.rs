@@ -43,6 +43,8 @@ struct File {
     /// If the kernel's pages are valid: the epoch of the grant that last covered them.
     pages: Option<Epoch>,
     spared_turns: u8,
+    /// This client has read it at this version.
+    is_read: bool,
 }
 
 impl Record for File {
@@ -129,7 +131,7 @@ impl<'m> Unchanged<'m> {
     pub(super) fn on_changed(&mut self, task: &mut Task, NewVersion { ino, old, new }: NewVersion) {
         task.unversioned.take_if(|it| *it == ino);
         if let Some(slot) = self.files.find(ino).filter(|at| Some(self.files[*at].version) == old) {
-            self.files.update(slot, |file| file.version = new);
+            self.files.update(slot, |file| *file = File { version: new, is_read: false, ..*file });
         }
     }
 
@@ -142,7 +144,8 @@ impl<'m> Unchanged<'m> {
         is_read: bool,
     ) -> Epoch {
         let (version, notices) = (inode.data_version, self.notices);
-        let mut new = File { ino, version, since, granted, notices, pages: None, spared_turns: 0 };
+        let mut new =
+            File { ino, version, since, granted, notices, pages: None, spared_turns: 0, is_read };
         let Some(slot) = self.files.find(ino) else {
             if is_read {
                 self.insert(new);
@@ -150,6 +153,7 @@ impl<'m> Unchanged<'m> {
             return since;
         };
         let (old, is_sealed) = (self.files[slot], inode.sealed);
+        new.is_read |= old.is_read && old.version == version;
         mutant!(SealedFileKeepsCopies => let is_sealed = false);
         mutant!(ChangedFileKeepsCopies => let version = old.version);
         let is_proof = self.are_versions_reliable && old.notices == notices && !is_sealed;
@@ -162,6 +166,12 @@ impl<'m> Unchanged<'m> {
         mutant!(ChangedFileKeepsPages => new.pages = old.pages);
         self.files.update(slot, |file| *file = new);
         new.since
+    }
+
+    /// Whether this client has read a file at its current version.
+    pub(super) fn is_as_last_read(&self, ino: Ino, inode: &Inode) -> bool {
+        let file = self.files.find(ino).map(|slot| &self.files[slot]);
+        file.is_some_and(|file| file.is_read && file.version == inode.data_version)
     }
 
     /// The epoch of the grant that last covered a file's pages, if they were valid at its last use.

@@ -866,6 +866,11 @@ impl<'m> Slots<'m> {
         self.oldest_parked(sort).is_some()
     }
 
+    /// Whether any operation waits for a thaw or a fence, which can take any time.
+    pub(super) fn has_suspended(&self) -> bool {
+        self.lengths.parked(|park| matches!(park, Park::Frozen | Park::Fence)).next().is_some()
+    }
+
     /// Number of operations whose wait matches `sort`.
     pub(super) fn waiting(&self, sort: impl Fn(&Park) -> bool) -> usize {
         let queued: u32 = self.lengths.parked(&sort).map(|queue| self.lengths.of(queue)).sum();

@@ -28,6 +28,19 @@ pub struct Caller {
     /// The kernel has not said whether the caller may keep set-ID bits. If the file has any, the
     /// core asks for [`Capability::Fsetid`] before it clears them.
     pub may_keep_setid: bool,
+    /// Whether the kernel has checked the file's current mode and owner.
+    pub check: KernelCheck,
+}
+
+/// The age of the mode and the owner by which a kernel has checked access to a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KernelCheck {
+    /// They are current, so its check stands.
+    Current,
+    /// They may be old, because the kernel may have discarded the new ones.
+    Doubtful,
+    /// They are old, and the kernel can take no new ones now.
+    Outdated,
 }
 
 impl Caller {
@@ -43,6 +56,7 @@ impl Caller {
             mapped: false,
             by_number: false,
             may_keep_setid: false,
+            check: KernelCheck::Current,
         }
     }
 
@@ -58,6 +72,7 @@ impl Caller {
             mapped: false,
             by_number: false,
             may_keep_setid: false,
+            check: KernelCheck::Current,
         }
     }
 

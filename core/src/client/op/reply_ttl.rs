@@ -25,6 +25,8 @@ pub struct ReplyTtl {
     pub grant: Epoch,
     /// The operation did not wait for a lock.
     pub is_prompt: bool,
+    /// It is a GETATTR, and other operations of the mount wait for a thaw or a fence.
+    pub has_parked: bool,
     /// The state of the file that the operation opened or read, or before it wrote to it.
     pub file_state: Option<FileState>,
     /// The inodes that a rename has moved or replaced.
@@ -52,6 +54,8 @@ pub struct FileState {
     /// It is so large that its pages need a lock of their own, and the volume has no such locks.
     /// Only an open sets this.
     pub lacks_own_lock: bool,
+    /// Its data has not changed since this client last read some. Only an open sets this.
+    pub is_as_last_read: bool,
 }
 
 impl From<&Inode> for FileState {
@@ -64,6 +68,7 @@ impl From<&Inode> for FileState {
             access: (inode.permissions, inode.uid, inode.gid),
             keeps_pages: false,
             lacks_own_lock: false,
+            is_as_last_read: false,
         }
     }
 }

@@ -21,8 +21,8 @@
 //!   passed: a hung invalidation delays the lock, but not for ever.
 //! * A TTL starts when the calling thread applies the reply, so [a margin is
 //!   added](cache_lifetime).
-//! * A cached ACL or listing has no TTL. The lock waits for its invalidation, which takes a bounded
-//!   time.
+//! * A cached ACL or listing has no TTL, and a starved thread can start one at any time. So the lock
+//!   waits for a last invalidation, which takes a bounded time.
 //! * Under a new lock only attributes are cached, and [`BRIEF`]ly. Under a contended lock nothing
 //!   is: a thread with such a reply often blocks next on a kernel lock whose holder waits for this
 //!   lock, and could then not prove that it has applied the reply. The exception is
@@ -59,7 +59,8 @@ const BACKOFF_EXPIRY_FACTOR: u32 = 10;
 /// The shortest nonzero TTL. The kernel may round it up to a few clock ticks.
 pub const BRIEF: Duration = Duration::from_nanos(1);
 
-/// Maximum delay until the calling thread applies a reply.
+/// The delay that a lock allows for until the calling thread applies a reply. The owner deals with
+/// later ones in the last invalidation.
 pub const REPLY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The time for which the kernel may use a reply with this TTL, counted from when it was built.
@@ -101,8 +102,8 @@ pub(super) struct CachedState {
     /// Dentries, whose invalidation may wait for operations, and attributes with the same TTL.
     lasting: Ttl,
     brief: Ttl,
-    /// The kernel may have cached an ACL or a listing, which is invalidated together with `brief`.
-    has_acls: bool,
+    /// The kernel may have cached something that no time bounds. It is invalidated with `brief`.
+    has_unbounded: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -130,18 +131,18 @@ impl CachedState {
 
     /// The empty state of a lock granted at `since`.
     pub(super) const fn since(since: Instant) -> CachedState {
-        CachedState { since, lasting: Ttl::NOTHING, brief: Ttl::NOTHING, has_acls: false }
+        CachedState { since, lasting: Ttl::NOTHING, brief: Ttl::NOTHING, has_unbounded: false }
     }
 
     /// The state as the fields of a handover record, without invalidations in progress.
     pub(super) fn fields(&self) -> [u64; 4] {
-        [self.since.0, self.lasting.until.0, self.brief.until.0, self.has_acls.into()]
+        [self.since.0, self.lasting.until.0, self.brief.until.0, self.has_unbounded.into()]
     }
 
     /// The inverse of [`fields`](Self::fields).
-    pub(super) fn of_fields([since, lasting, brief, has_acls]: [u64; 4]) -> CachedState {
+    pub(super) fn of_fields([since, lasting, brief, has_unbounded]: [u64; 4]) -> CachedState {
         let [lasting, brief] = [lasting, brief].map(|until| Ttl::until(Instant(until)));
-        CachedState { since: Instant(since), lasting, brief, has_acls: has_acls != 0 }
+        CachedState { since: Instant(since), lasting, brief, has_unbounded: has_unbounded != 0 }
     }
 
     fn clear(&mut self) {
@@ -213,10 +214,10 @@ impl Lock {
         self.cached_beyond(to).brief.until.max(self.entries_cached_until(to))
     }
 
-    /// Whether the kernel may have cached an ACL that `to` does not cover.
-    pub(super) fn has_acls_beyond(&self, to: Mode) -> bool {
+    /// Whether the kernel may have cached something that no time bounds, and `to` does not cover.
+    pub(super) fn has_unbounded_beyond(&self, to: Mode) -> bool {
         mutant!(AclOutlivesLock => return false);
-        self.cached_beyond(to).has_acls
+        self.cached_beyond(to).has_unbounded
     }
 
     /// The expiry time of the dentries that `to` does not cover.
@@ -304,8 +305,9 @@ impl LockClient<'_> {
         self.grant_ttl(now, name)
     }
 
-    /// Records that the kernel caches an ACL just read under the lock, its absence, or a listing.
-    pub fn cache_acl(&mut self, now: Instant, name: &LockName) {
+    /// Records that the kernel caches something just read under the lock that no time bounds: an
+    /// ACL, its absence, a listing, or any reply whose thread may be starved.
+    pub fn require_invalidation(&mut self, now: Instant, name: &LockName) {
         let Limits { ttl, brief_lifetime, .. } = self.limits;
         let is_held = |slot: &u32| self.locks[*slot as usize].mode.reads();
         // With neither limit, no kernel carries out invalidations.
@@ -313,7 +315,7 @@ impl LockClient<'_> {
             && !(ttl.is_zero() && brief_lifetime.is_zero())
         {
             let cached = &mut self.locks[slot as usize].cached;
-            cached.has_acls = true;
+            cached.has_unbounded = true;
             let until = cached.brief.until.max(now.plus(BRIEF));
             self.invalidate_after_drain(slot, until);
         }
@@ -447,7 +449,7 @@ impl LockClient<'_> {
             let longer = self.backoff.hold_time(now, &request.name).saturating_mul(BACKOFF_FACTOR);
             self.backoff.set_hold_time(now, request.name, longer.min(self.limits.backoff_max));
         } else {
-            cached.has_acls = false;
+            cached.has_unbounded = false;
         }
         self.backoff.note_invalidation(now, request.name);
 

@@ -112,7 +112,7 @@ impl LockClient<'_> {
             return if notified { None } else { Some(Phase::Drain { notified: true }) };
         }
 
-        let is_kernel_clear = now >= lock.cached_until(to) && !lock.has_acls_beyond(to);
+        let is_kernel_clear = now >= lock.cached_until(to) && !lock.has_unbounded_beyond(to);
         is_kernel_clear.then_some(Phase::DropItems)
     }
 
@@ -156,7 +156,7 @@ impl LockClient<'_> {
             Some(Revoke { phase: Phase::Drain { .. }, to, .. })
                 if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
             {
-                (!lock.has_acls_beyond(to)).then(|| lock.cached_until(to))
+                (!lock.has_unbounded_beyond(to)).then(|| lock.cached_until(to))
             }
             Some(_) | None => lock.retry_at,
         }

@@ -25,51 +25,54 @@ macro_rules! with_paged_read_mutants {
             LargeFileSharesLock,
             /// So are those of an open file that has lost its pages to a neighbour.
             OpenFileSharesLock,
-            /// The attributes of a restless file get a TTL.
-            RestlessFileKeepsTtl,
-            /// The kernel's size rises while an announced reader may hold the padded page.
-            ReadersNotAwaited,
-            /// So it does while a reader that sent no request may hold it.
-            FirstChangeNotAwaited,
-            /// So it does while the padded page is cached.
-            PaddedPageKept,
-            /// A thread that sleeps in a page read counts as having left its call.
-            PageReadEndsCall,
-            /// The count of a thread's completed reads is no evidence.
-            CompletedReadIgnored,
-            /// A writer counts as having raised the kernel's size when it gets its reply.
+            /// A GETATTR is answered although the kernel lacks its values.
+            ReplyBeforeSync,
+            /// So is one that has waited for its lock, if its file is closed.
+            OvertakenReplyTrusted,
+            /// A sync holds no reply to a write.
+            WriteOvertakesSync,
+            /// A sync never takes the inode lock, so a loop of resizes starves it.
+            SyncWithoutInodeLock,
+            /// A sync waits for a resize that is parked.
+            SyncAwaitsThaw,
+            /// A sync waits for its own call, which may wait for a page that waits for the sync.
+            SyncAwaitsRefresh,
+            /// A sync gives the kernel attributes from before a local change.
+            OldTargetPushed,
+            /// A reply counts as applied when it is written.
             RaiseNotAwaited,
-            /// A short page read is answered although the kernel would keep its larger size.
-            ShortReadIgnored,
-            /// The kernel's size counts as lowered although a reply is yet to raise it.
-            LoweredBeforeRaise,
-            /// A notification does not wait until a short page read has lowered the size.
-            NotificationOvertakesShortRead,
-            /// A local change does not wait until a refused page read has been repeated.
-            ChangeOvertakesRepeatedRead,
-            /// A truncation clears the end of a page that is still cached.
-            TruncationClearsCachedPage,
+            /// So does that to an open which truncates.
+            EmptyingTrusted,
+            /// A sync does not wait for a thread that may yet restore older attributes.
+            LateChangeNotAwaited,
+            /// The reply to a change of attributes sets the kernel's size without a sync.
+            ChangeSetsOldSize,
+            /// So does that to a LOOKUP.
+            LookupChangesSize,
+            /// So does a listing.
+            ListingChangesSize,
             /// The size rises while a thread may still clear the page behind the earlier size.
             LateClearingNotAwaited,
-            /// Attributes that a revoke has overtaken are sent although the kernel lacks their
-            /// size.
-            LaggingSizeKept,
-            /// A reader of a file that has grown relies on the kernel taking its reply.
-            UncheckedSizeTrusted,
-            /// Attributes that the kernel has discarded count as its newest.
-            DiscardedReplyCounts,
-            /// A reader stops waiting for the kernel's size while that waits for other readers.
-            CatchUpEndsDuringTurn,
-            /// A revoke makes the kernel discard the only attributes with the new size.
-            RevokeOvertakesNewSize,
-            /// A listing gives the kernel the new size of a paged file.
-            ListingChangesSize,
-            /// Attributes that have waited for their turn are not read again.
-            DelayedAttributesSent,
-            /// An open trusts a permission check by attributes that the kernel has discarded.
-            DiscardedModeTrusted,
-            /// A reader that has delayed a writer is not held back.
-            SlowReaderNotHeldBack,
+            /// A grace period waits for no thread.
+            GraceListsNobody,
+            /// It ends for a thread that has not run.
+            RunnableThreadPasses,
+            /// It never ends for a thread that only computes.
+            RunTimeIgnored,
+            /// Nor does it for a starved thread that cannot read the file.
+            StrangerHoldsGrace,
+            /// A short page read is answered although the kernel may keep its larger size.
+            ShortReadIgnored,
+            /// An append that raises the size beyond the file's end waits for no reader.
+            MisplacedAppendPasses,
+            /// A read begins while such an append has yet to raise the size.
+            ReadBeginsBeyondEnd,
+            /// An open trusts a permission check by attributes that the kernel may have discarded.
+            OpenTrustsKernel,
+            /// A lock leaves without a record of the names that a starved thread may yet cache.
+            LateNameForgotten,
+            /// Nor are the attributes in its reply invalidated.
+            LateAttributesKept,
             /// Page reads wait behind a write, although their pages cannot become dirty.
             WaitingWriteBlocksReads,
         }

@@ -48,7 +48,7 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
         (
             is_live && options.page_cache == Some(true),
             Level::Note,
-            "With pagecache, a change of a file's size can wait up to 0.5 s for its readers.",
+            "With pagecache, an append to a file that is being read waits for its readers.",
             "Mount without pagecache, which still caches the files that are at rest.",
         ),
         (

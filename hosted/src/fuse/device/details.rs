@@ -1,6 +1,6 @@
 //! The parts of a request that concern the kernel's caches, and that its operation lacks.
 
-use super::Replies;
+use super::{OwnCall, Replies};
 use crate::fuse::atime::Relatime;
 use crate::fuse::decode::ReplyFormat;
 use outrider_core::client::op::{Handle, RequestId};
@@ -12,6 +12,10 @@ pub struct Details {
     pub is_ioctl: bool,
     /// The mount has made it itself, so the kernel gets no reply.
     pub is_internal: bool,
+    /// It is a step of a copy, whose reply follows the last step.
+    pub is_copy: bool,
+    /// The mount's own call that has sent it.
+    pub own_call: Option<OwnCall>,
     /// It reads, writes or opens with O_DIRECT.
     pub is_direct: bool,
     /// The open file for which a GETATTR is sent.

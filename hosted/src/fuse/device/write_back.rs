@@ -138,7 +138,10 @@ impl Device {
                     write_backs.mark(id, Mark::Mtime(mtime));
                 }
             }
-            Op::Open { ino, .. } if write_backs.opener(thread, ino).is_some() => {
+            Op::Open { ino, .. }
+                if write_backs.opener(thread, ino).is_some()
+                    || self.own_calls.of(thread).is_some() =>
+            {
                 if let Some(ReplyFormat::File { writes, .. }) = self.in_flight().get_mut(&id.0) {
                     *writes = false;
                 }

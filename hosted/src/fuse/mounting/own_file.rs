@@ -7,18 +7,21 @@
 #![expect(unsafe_code, reason = "open_by_handle_at(2) and others have no safe wrappers here")]
 
 use super::self_wait::shed_descriptors;
+use crate::fuse::{CachedAttributes, Values};
+use crate::sync::locked;
 use crate::sys::mountinfo::mounts;
 use nix::libc;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use rustix::fs::{AtFlags, CWD, OFlags, Statx, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, OFlags, SeekFrom, Statx, StatxFlags, seek, statx};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::process::{chdir, fchdir};
 use rustix::thread::{CapabilitySet, UnshareFlags, capabilities, unshare_unsafe};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 
 /// `FILEID_INO64_GEN`: the type of FUSE's file handles.
@@ -65,13 +68,25 @@ impl OwnMount {
         })
     }
 
-    fn enter(device: &str) -> io::Result<OwnMount> {
+    /// Enters the file system `major:minor`, in a thread that has shed its descriptors.
+    pub(in crate::fuse) fn enter(device: &str) -> io::Result<OwnMount> {
+        // The table of a host with many containers takes milliseconds to read.
+        static LAST_PATH: Mutex<Option<PathBuf>> = Mutex::new(None);
+        let last = locked(&LAST_PATH).clone();
+        if let Some(Ok(mount)) = last.map(|path| OwnMount::enter_at(&path, device)) {
+            return Ok(mount);
+        }
+
         let table = mounts()?;
         let topmost = |path| table.iter().rfind(|mount| mount.path == path);
         let ours = table.iter().filter(|mount| mount.device == device);
         let mut visible = ours.filter(|mount| topmost(mount.path.as_path()) == Some(mount));
-        let path = &visible.next().ok_or(Errno::NOENT)?.path;
+        let path = visible.next().map(|mount| &mount.path);
+        *locked(&LAST_PATH) = path.cloned();
+        OwnMount::enter_at(path.ok_or(Errno::NOENT)?, device)
+    }
 
+    fn enter_at(path: &Path, device: &str) -> io::Result<OwnMount> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_NO_AUTOMOUNT
@@ -96,9 +111,12 @@ impl OwnMount {
         Ok(Time { sec: mtime.tv_sec, nsec: mtime.tv_nsec })
     }
 
-    /// The size that the kernel has cached for a file.
-    pub(in crate::fuse) fn cached_size(&self, ino: Ino) -> io::Result<u64> {
-        Ok(cached_attributes(&self.open(ino, OFlags::PATH)?)?.stx_size)
+    /// The attributes that the kernel has cached for a file.
+    pub(in crate::fuse) fn cached_attributes(&self, ino: Ino) -> io::Result<CachedAttributes> {
+        let found = cached_attributes(&self.open(ino, OFlags::PATH)?)?;
+        let access = (found.stx_mode & 0o7777, found.stx_uid, found.stx_gid);
+        let ctime = Time { sec: found.stx_ctime.tv_sec, nsec: found.stx_ctime.tv_nsec };
+        Ok(CachedAttributes { values: Values { size: found.stx_size, access }, ctime })
     }
 
     /// Makes the kernel ask for a file's attributes.
@@ -108,7 +126,7 @@ impl OwnMount {
         Ok(())
     }
 
-    /// Opens a file, so that it can be written back. That is no access, and uses no page.
+    /// Opens a file, for its write-back or a seek. That is no access, and uses no page.
     pub(in crate::fuse) fn open_file(&self, ino: Ino) -> io::Result<OwnFile> {
         let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::NOATIME | OFlags::NONBLOCK;
         self.open(ino, flags).map(OwnFile)
@@ -145,6 +163,11 @@ impl Drop for OwnMount {
 pub(in crate::fuse) struct OwnFile(OwnedFd);
 
 impl OwnFile {
+    /// Seeks to its end, which takes the inode's lock.
+    pub(in crate::fuse) fn seek_end(&self) -> io::Result<u64> {
+        Ok(seek(&self.0, SeekFrom::End(0))?)
+    }
+
     /// Starts the write-back of the dirty pages from this offset on. It does not wait for that, and
     /// so consumes none of its errors.
     pub(in crate::fuse) fn start_write_back(&self, from: u64) -> io::Result<()> {
@@ -160,10 +183,5 @@ impl OwnFile {
 
 /// Attributes, without a request to the file system.
 fn cached_attributes(file: &OwnedFd) -> io::Result<Statx> {
-    Ok(statx(
-        file,
-        "",
-        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
-        StatxFlags::MTIME | StatxFlags::SIZE,
-    )?)
+    Ok(statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::BASIC_STATS)?)
 }

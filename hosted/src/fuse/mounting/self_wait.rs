@@ -46,7 +46,7 @@ pub(super) fn without_descriptors(
 }
 
 /// Gives a new thread, which owns no descriptor, a table without those of the process.
-pub(super) fn shed_descriptors() {
+pub(in crate::fuse) fn shed_descriptors() {
     let mut all = MaybeUninit::uninit();
     // SAFETY: `sigfillset` initializes the set. Signal handlers use the process's descriptors,
     // so none may run in this thread. Only this thread's copy of the table is closed, and the

@@ -2,11 +2,11 @@
 //!
 //! | reply | waits for |
 //! |---|---|
-//! | attributes that the kernel would discard | the [resizes](super::resizes) of other threads |
 //! | an open | the drop of the file's stale pages |
 //! | a write | the drop of the pages that were read beside it |
 //! | a release to the archive | the drop of the file's pages |
-//! | one that changes the kernel's size of a paged file | its [turn](super::turns) |
+//! | the attributes of a directory | the [check](super::names::checks) of its late names |
+//! | one that concerns a file in use | the kernel's [attributes](super::attributes) of that file |
 //!
 //! `docs/internals/mount/page-cache.md` and `docs/internals/mount/file-size.md` give the reasons.
 //!
@@ -14,36 +14,41 @@
 //!
 //! * A reply that waits holds no cluster lock, and no place in its file's queue that could keep a
 //!   page read waiting. So other hosts do not wait with it.
-//! * Pages and attributes can become stale meanwhile. After a turn they are therefore read again.
+//! * Stale pages are dropped first, so that a grace period covers their readers.
 
-use super::byte_ranges::ALL;
-use super::metadata::{POLL_MAX, POLL_MIN};
-use super::pages::{InvalidationId, Role};
-use super::turns::{Obstacle, Verdict};
-use super::{Action, Coherence, Kernel, Tracked, resizes};
+use super::attributes::{Answer, Obstacle};
+use super::kernel::waits::POLL_MAX;
+use super::metadata::Subject;
+use super::names::checks::Step;
+use super::pages::{ALL, InvalidationId, Role};
+use super::{Action, Coherence, Kernel, Tracked};
 use crate::sync::locked;
-use outrider_core::client::op::{
-    EntryReader, EntryWriter, Op, OpError, Reply, ReplyTtl, RequestId,
-};
+use outrider_core::client::op::{EntryReader, EntryWriter, Op, Reply, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::lock::client::kernel_cache::REPLY_DELAY_MAX;
 use outrider_core::mutant;
-use outrider_hal::Instant;
 
 /// What a reply must [wait for](Coherence::await_delay) before it is written.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Delay {
     actions: Vec<Action>,
-    resizes: Vec<resizes::Call>,
-    page_drop: Option<InvalidationId>,
-    /// The page read to submit instead, after the threads that change the file's size.
-    page_read: Option<Op>,
+    wait: Wait,
+}
+
+#[derive(Debug)]
+enum Wait {
+    /// Only the actions precede it.
+    Nothing,
+    Names(Box<Step>),
+    /// This drop of pages, if there is one, and then the rules for a file in use.
+    File(Option<InvalidationId>),
+    /// A sync of this file. Then this page read is submitted instead.
+    Lowering(Ino, Box<Op>),
 }
 
 impl Delay {
     /// Whether the data that the request has read will not be sent.
     pub(in crate::mount) fn discards_data(&self) -> bool {
-        self.page_read.is_some()
+        matches!(self.wait, Wait::Lowering(..))
     }
 }
 
@@ -54,55 +59,50 @@ impl Coherence {
         &self,
         kernel: &impl Kernel,
         (id, tracked): (RequestId, &mut Tracked),
-        result: &mut Result<Reply, OpError>,
-        ttl: &mut ReplyTtl,
+        mut answer: Answer<'_>,
     ) -> Option<Delay> {
-        tracked.turn.take_result(result, ttl);
+        let mut actions = Vec::new();
+        if let Subject::Getattr(_) = tracked.subject {
+            let check = &mut tracked.name_check;
+            match self.check_names(tracked.thread, check, &mut answer, &mut actions) {
+                Some(step) => return Some(Delay { actions, wait: Wait::Names(Box::new(step)) }),
+                None if !actions.is_empty() => return Some(Delay { actions, wait: Wait::Nothing }),
+                None => {}
+            }
+        }
 
-        if let Some(Op::ReadPages { ino, handle, at, len, .. }) = tracked.turn.page_read() {
-            return match self.turns.judge_page_read(|| kernel.now(), &mut tracked.turn, result) {
-                Verdict::Send => None,
-                Verdict::Refuse => {
-                    *result = Err(OpError::Interrupted);
-                    None
+        let wait = if let Some((page_drop, action)) = self.drop_stale_pages((id, tracked), &answer)
+        {
+            actions.push(action);
+            Wait::File(Some(page_drop))
+        } else {
+            match self.attributes.admit(kernel, &mut tracked.call, &mut answer, &mut actions) {
+                Ok(()) => {
+                    assert!(actions.is_empty(), "only a reply that waits starts a task");
+                    return None;
                 }
-                Verdict::ReadAgain => {
-                    let (stores, actions) = locked(&self.pages).restart_read(ino, id);
-                    let page_read = Some(Op::ReadPages { ino, handle, at, len, stores });
-                    Some(Delay { actions, page_read, ..Delay::default() })
+                Err((ino, Obstacle::Lowering)) => {
+                    let (stores, retries) = locked(&self.pages).restart_read(ino, id);
+                    actions.extend(retries);
+                    let read = tracked.call.page_read(stores).expect("it reads pages");
+                    return Some(Delay { actions, wait: Wait::Lowering(ino, Box::new(read)) });
                 }
-            };
-        }
-
-        let mut delay = Delay::default();
-        if result.is_ok() {
-            let request = (tracked.thread, &tracked.subject);
-            delay.resizes = self.metadata.resizes_before(kernel.now(), request, ttl);
-        }
-        if let Some((page_drop, action)) = self.drop_stale_pages((id, tracked), result, ttl) {
-            delay.page_drop = Some(page_drop);
-            delay.actions.push(action);
-        }
-
-        let is_ready = delay.resizes.is_empty() && delay.page_drop.is_none();
-        if is_ready && self.turns.take(|| kernel.now(), &mut tracked.turn).is_ok() {
-            return None;
-        }
+                Err((_, Obstacle::Others | Obstacle::Grace(_))) => Wait::File(None),
+            }
+        };
 
         // The request leaves its queue now, so that no page read waits with its reply.
-        tracked.turn.keep(result);
         if let Role::Queued(ino) = tracked.role {
-            delay.actions.extend(locked(&self.pages).dequeue(ino, id, None));
+            actions.extend(locked(&self.pages).dequeue(ino, id, None));
         }
-        Some(delay)
+        Some(Delay { actions, wait })
     }
 
     /// Starts to drop the pages that no program may reach after this reply.
     fn drop_stale_pages(
         &self,
         (id, tracked): (RequestId, &Tracked),
-        result: &Result<Reply, OpError>,
-        ttl: &ReplyTtl,
+        Answer { result, ttl }: &Answer<'_>,
     ) -> Option<(InvalidationId, Action)> {
         match (tracked.role, result) {
             (Role::Opens(Some(ino), _), Ok(_)) => {
@@ -124,114 +124,82 @@ impl Coherence {
         }
     }
 
-    /// Waits until a delayed [reply](Self::reply) may be written. If it returns an operation, that
-    /// must be submitted under the same id instead, and its result passed to
+    /// Waits until a delayed [reply](Self::reply) may be written, and may replace it. If this returns
+    /// an operation, that must be submitted under the same id instead, and its result passed to
     /// [`delay`](Self::delay).
     pub async fn await_delay(
         &self,
         kernel: &impl Kernel,
-        tracked: &mut Tracked,
-        delay: Delay,
+        (tracked, delay): (&mut Tracked, Delay),
+        mut answer: Answer<'_>,
         perform: impl Fn(Action),
     ) -> Option<Op> {
         for action in delay.actions {
             perform(action);
         }
-        if delay.page_read.is_some() {
-            self.turns.await_size(kernel, &mut tracked.turn).await;
-            return delay.page_read;
-        }
 
-        self.metadata.await_resizes(kernel, delay.resizes).await;
-
-        let page_drop = delay.page_drop;
-        mutant!(OpenOvertakesDrop => let page_drop = match tracked.role {
-            Role::Opens(..) => None,
-            _ => page_drop,
-        });
-        if let Some(id) = page_drop {
-            self.await_drop(kernel, id, Instant(u64::MAX)).await;
+        match delay.wait {
+            Wait::Nothing => {}
+            Wait::Names(step) => match *step {
+                Step::Look(lookup) => return Some(lookup),
+                Step::AwaitDrops(dir) => {
+                    self.await_name_drops(kernel, (dir, tracked.thread), &mut answer).await;
+                }
+            },
+            Wait::Lowering(ino, read) => {
+                self.attributes.await_lowering(kernel, ino).await;
+                return Some(*read);
+            }
+            Wait::File(page_drop) => {
+                mutant!(OpenOvertakesDrop => let page_drop = match tracked.role {
+                    Role::Opens(..) => None,
+                    _ => page_drop,
+                });
+                if let Some(id) = page_drop {
+                    self.await_drop(kernel, id).await;
+                }
+                self.await_admission(kernel, tracked, &mut answer, &perform).await;
+            }
         }
-        self.await_turn(kernel, tracked, &perform).await
+        None
     }
 
-    /// Waits until a reply may change the kernel's size. Returns the operation that reads its
-    /// attributes again, if it has waited.
-    async fn await_turn(
+    /// Waits until the rules for a file in use admit a reply.
+    async fn await_admission(
         &self,
         kernel: &impl Kernel,
         tracked: &mut Tracked,
+        answer: &mut Answer<'_>,
         perform: &impl Fn(Action),
-    ) -> Option<Op> {
-        let turn = &mut tracked.turn;
-        let Err((ino, mut obstacle)) = self.turns.take(|| kernel.now(), turn) else { return None };
-        let mut is_fresh = !turn.is_first_attempt();
-
-        // The kernel writes no page back before the reply to a truncation.
-        let is_truncation = matches!(tracked.role, Role::WritesBack(_));
-        let mut since = kernel.now();
-        let drop_by = if is_truncation { since.plus(REPLY_DELAY_MAX) } else { Instant(u64::MAX) };
-        let mut pause = POLL_MIN;
+    ) {
+        let call = &mut tracked.call;
         loop {
-            match obstacle {
-                // The attributes may be older than the pages, and a drop would make the kernel
-                // discard those of other threads.
-                Obstacle::Pages if !is_fresh && turn.can_read_again() => {
-                    return Some(turn.read_again(ino));
-                }
-                Obstacle::Pages => {
-                    let (id, action) = locked(&self.pages).drop_range(ino, ALL);
-                    perform(action);
-                    if !self.await_drop(kernel, id, drop_by).await {
-                        self.turns.give_up_drop(kernel.now(), ino);
-                    }
-                    // The readers are not to blame for the time of the drop.
-                    since = kernel.now();
-                }
-                Obstacle::Lag(size) => self.turns.catch_up(kernel, turn, ino, size).await,
-                Obstacle::Threads => {
-                    self.turns.await_threads(kernel, turn, since, &mut pause).await;
-                }
+            let wakeups = kernel.wakeups();
+            let mut actions = Vec::new();
+            let admitted = self.attributes.admit(kernel, call, answer, &mut actions);
+            for action in actions {
+                perform(action);
             }
 
-            // Attributes that are to be read again are not sent, so their turn is not recorded.
-            let next = if turn.can_read_again() {
-                self.turns.check(kernel.now(), turn).map(|()| Some(turn.read_again(ino)))
-            } else {
-                self.turns.take(|| kernel.now(), turn).map(|()| None)
-            };
-            match next {
-                Ok(op) => return op,
-                Err((_, next_obstacle)) => {
-                    obstacle = next_obstacle;
-                    is_fresh = false;
+            match admitted {
+                Ok(()) => return,
+                Err((_, Obstacle::Others)) => kernel.await_wakeup(wakeups, POLL_MAX).await,
+                Err((ino, Obstacle::Grace(grace))) => {
+                    self.await_grace(kernel, (ino, call), grace, perform).await;
                 }
+                Err((_, Obstacle::Lowering)) => unreachable!("a page read waits only once"),
             }
         }
     }
 
-    /// Waits for an invalidation of pages. Returns whether it has finished by the deadline.
-    async fn await_drop(
+    /// Removes from a listing the attributes that it may not give to files in use. Returns its new
+    /// length, and the inodes whose lookups the client must forget.
+    pub fn withhold_attributes(
         &self,
         kernel: &impl Kernel,
-        id: InvalidationId,
-        deadline: Instant,
-    ) -> bool {
-        let mut pause = POLL_MIN;
-        while locked(&self.pages).is_running(id) {
-            if deadline <= kernel.now() {
-                return false;
-            }
-            kernel.sleep(pause).await;
-            pause = POLL_MAX.min(2 * pause);
-        }
-        true
-    }
-
-    /// Removes from a listing the attributes that could change the size of a paged file, so that it
-    /// needs no turn. Returns its new length, and the inodes whose lookups the client must forget.
-    pub fn withhold_attributes(&self, listing: &mut [u8]) -> (usize, Vec<Ino>) {
-        let withheld = self.turns.changed_in(listing);
+        listing: &mut [u8],
+    ) -> (usize, Vec<Ino>) {
+        let withheld = self.attributes.unconfirmed_in(kernel, listing);
         if withheld.is_empty() {
             return (listing.len(), withheld);
         }

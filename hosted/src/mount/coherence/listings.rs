@@ -49,6 +49,10 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use std::time::Duration;
 
+pub(super) mod late_drops;
+pub(super) mod listers;
+mod replies;
+
 /// Directories that are recorded at a time. Listings of further ones are not cached.
 const DIRS_MAX: usize = 1 << 14;
 /// How often the records of closed directories are checked for expiry.

@@ -2,38 +2,36 @@
 //!
 //! The kernel uses an entry or attributes without a request until their TTL ends, and an ACL
 //! forever. Another host may change them only after this one has released their lock. So each
-//! reply is [recorded](super::records), and an invalidation *takes* the records of a lock and
-//! notifies the kernel of each. See `docs/internals/mount/metadata-cache.md`.
+//! reply is recorded, in [`Names`] and [`Records`]. An invalidation *takes* the records of a lock
+//! and notifies the kernel of each. See `docs/internals/mount/metadata-cache.md`.
 //!
 //! # Invariants
 //!
 //! * A reply with a TTL is recorded before an invalidation takes the records of its lock. A reply
 //!   that the client made before an invalidation, and that is written after it, gets no TTL.
 //! * A thread that the mount cannot identify gets no TTL.
-//! * Invalidation follows the [reply barrier](super::barrier).
-//! * Attributes that the kernel needs wait for the [resizes](super::resizes) that would make it
-//!   discard them.
-//! * An ACL is recorded when it is requested. It needs no barrier: the kernel does not cache an ACL
-//!   if the inode was invalidated after the request was sent.
+//! * Invalidation follows the [reply barrier](barrier).
+//! * Every revoke ends with an invalidation without entries. It covers the replies that were or may
+//!   yet be applied too late for their records: their attributes, and their [late names](LateNames).
 //! * Entries are expired, not dropped, so that mounts on or below them stay.
-//! * A renamed entry keeps its TTL. So its target is recorded, and no reply about either name gets
-//!   a TTL while the rename is in flight.
 //! * Entry invalidations of one lock run one after the other, and so do those of attributes. A
 //!   second one would find no records, and finish while the first still has some to invalidate.
 //! * If a notification fails, the invalidation is complete only when every TTL has expired.
 
-use super::barrier::{Awaited, Barrier, Sent, SentInode};
-use super::records::{EntryKey, Records, Taken};
-use super::resizes::{Call, Resizes, Step};
-use super::turns::Turns;
+use super::attributes::records::Records;
+use super::kernel::waits::Backoff;
+use super::names::late::LateNames;
+use super::names::{EntryKey, Names};
 use super::{Action, Kernel, Observed, Outcome, Work};
 use crate::mount::continuity::Record;
 use crate::sync::locked;
+use barrier::{Awaited, Barrier, Sent, SentInode};
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
-use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_core::lock::client::epochs::Epoch;
+use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
@@ -41,11 +39,12 @@ use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
 
+mod barrier;
+
+pub(super) use barrier::proves_applied;
+
 /// How often expired records are dropped.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// The first and the longest pause between two polls of the barrier.
-pub(super) const POLL_MIN: Duration = Duration::from_micros(50);
-pub(super) const POLL_MAX: Duration = Duration::from_millis(4);
 
 /// The entries and attributes that the reply to a request can put into the kernel's caches.
 #[derive(Debug, Default)]
@@ -98,9 +97,13 @@ pub(super) struct Metadata(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
+    names: Names,
+    late_names: LateNames,
     records: Records,
     barrier: Barrier,
-    resizes: Resizes,
+    longest_ttl: Duration,
+    /// When the last TTL that was recorded expires.
+    expires_by: Instant,
     /// The number of the newest invalidation that has taken its records.
     last_invalidation: u64,
     /// The invalidations in progress, by lock and by whether they include entries, and the
@@ -110,10 +113,10 @@ struct State {
 }
 
 impl Metadata {
-    /// Records a request. Returns it as a step, if its call may resize a file.
-    pub(super) fn begin(&self, thread: u32, op: &Op, subject: &mut Subject) -> Option<Step> {
+    /// Records a request.
+    pub(super) fn begin(&self, now: Instant, thread: u32, op: &Op, subject: &mut Subject) {
         let state = &mut *locked(&self.0);
-        state.barrier.on_request(thread, op);
+        state.barrier.on_request(now, thread, op);
         if matches!(op, Op::Getxattr { .. } | Op::Write { .. })
             && let Some(outer) = state.barrier.on_nested_request(thread)
         {
@@ -126,11 +129,11 @@ impl Metadata {
                 // An invalidation in progress has taken the records of entries that are still
                 // cached.
                 let [one_is_cached, other_is_cached] = [one, other].map(|place| {
-                    state.records.has_entry(place)
+                    state.names.has(place)
                         || state.expiring.contains_key(&(LockName::inode(place.0), true))
                 });
-                state.records.begin_rename(other, one_is_cached);
-                state.records.begin_rename(one, other_is_cached);
+                state.names.begin_rename(other, one_is_cached);
+                state.names.begin_rename(one, other_is_cached);
                 state.barrier.on_rename(one, other);
                 state.barrier.on_rename(other, one);
             }
@@ -139,63 +142,23 @@ impl Metadata {
             }
             (_, _) => {}
         }
-
-        state.resizes.on_request(thread, op)
     }
 
-    /// The reply to a step of a resize has been written.
-    pub(super) fn end_step(&self, now: Instant, step: Step) {
-        locked(&self.0).resizes.on_written(now, step);
-    }
-
-    /// The resizes that this reply must wait for.
-    pub(super) fn resizes_before(
-        &self,
-        now: Instant,
-        (thread, subject): (u32, &Subject),
-        ttl: &ReplyTtl,
-    ) -> Vec<Call> {
-        mutant!(ReplyOvertakesResize => return Vec::new());
-        let Subject::Getattr(ino) = *subject else { return Vec::new() };
+    /// Whether the kernel has attributes of an inode that were read under this grant of its lock.
+    /// Those with a TTL were, because the last revoke has taken all older records.
+    pub(super) fn is_current(&self, ino: Ino, grant: Epoch) -> bool {
         let state = locked(&self.0);
-        if state.barrier.is_current(ino, ttl.grant) {
-            return Vec::new();
-        }
-        state.resizes.of(now, ino, thread).collect()
+        state.barrier.is_current(ino, grant) || state.records.has_attributes(ino)
     }
 
-    /// Waits until these resizes have ended, or have been waited for long enough.
-    pub(super) async fn await_resizes(&self, kernel: &impl Kernel, mut calls: Vec<Call>) {
-        let mut pause = POLL_MIN;
-        loop {
-            let awaited = |call: &Call| locked(&self.0).resizes.awaited(kernel.now(), *call);
-            for call in &calls {
-                let Some(seen) = awaited(call) else { continue };
-                if !seen.is_answered() {
-                    continue;
-                }
-
-                if let Observed::LeftCall | Observed::Asleep = kernel.observe(call.thread).await {
-                    // It may sleep for a request that the mount has not read yet.
-                    kernel.drain_requests().await;
-                    locked(&self.0).resizes.on_left(*call, seen);
-                }
-            }
-
-            calls.retain(|call| awaited(call).is_some());
-            if calls.is_empty() {
-                return;
-            }
-            kernel.sleep(pause).await;
-            pause = POLL_MAX.min(2 * pause);
-        }
+    pub(super) fn with_late_names<R>(&self, act: impl FnOnce(&mut LateNames) -> R) -> R {
+        act(&mut locked(&self.0).late_names)
     }
 
     /// Records a reply, and has `write` send it with the TTLs that were recorded.
     pub(super) fn reply(
         &self,
         kernel: &impl Kernel,
-        turns: &Turns,
         (thread, subject): (u32, &Subject),
         mut outcome: Outcome<'_>,
         write: impl FnOnce(&ReplyTtl),
@@ -204,16 +167,17 @@ impl Metadata {
         match subject {
             Subject::Rename(places) => {
                 write(&no_ttl);
-                let now = kernel.now();
                 let mut state = locked(&self.0);
+                let last_expiry = state.last_expiry(kernel.now());
                 for place in places {
-                    state.records.end_rename(now, place);
+                    state.names.end_rename(place, last_expiry);
                 }
             }
             Subject::WriterClosed { ino, is_written } => {
                 write(&no_ttl);
                 if *is_written && locked(&self.0).records.has_attributes(*ino) {
-                    turns.invalidate_attributes(kernel, *ino);
+                    // An error means that the connection has ended.
+                    let _ = kernel.invalidate_attributes(*ino);
                 }
             }
             Subject::Nested(outer) => {
@@ -231,7 +195,7 @@ impl Metadata {
                 }
 
                 let mut state = locked(&self.0);
-                let ttl = state.record(kernel.now(), thread, subject, outcome);
+                let ttl = state.record(kernel, thread, subject, outcome);
                 let reply = state.barrier.last(thread);
                 drop(state);
 
@@ -264,28 +228,59 @@ impl Metadata {
         &self,
         kernel: &impl Kernel,
         invalidation: Invalidation,
-        turns: &Turns,
         perform: &impl Fn(Action),
     ) {
-        let (mut taken, awaited) = {
+        let (entries, mut inodes, awaited) = {
             let mut state = locked(&self.0);
             state.last_invalidation = invalidation.number.max(state.last_invalidation);
-            let taken = state.records.take(kernel.now(), &invalidation);
-            (taken, state.barrier.under(&invalidation))
+            let entries = state.names.take(kernel.now(), &invalidation);
+            let inodes = state.records.take(kernel.now(), &invalidation);
+            (entries, inodes, state.barrier.under(&invalidation))
         };
         mutant!(BarrierSkipped => let awaited = Vec::new());
 
-        self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform).await;
-        if !taken.entries.is_empty() {
+        self.await_replies(kernel, &invalidation.name, awaited, &mut inodes, perform).await;
+        if !entries.is_empty() {
             perform(Action::RepliesApplied(invalidation));
         }
 
+        if !invalidation.includes_entries {
+            let covers = |ino| invalidation.covers(ino);
+            let late = locked(&self.0).barrier.late_threads(kernel.now(), covers);
+            self.observe(kernel, &late).await;
+            inodes.extend(self.release_late(kernel, covers, perform));
+        }
+
         // What a failed notification has left in the kernel ends only with its TTL.
-        if notify(kernel, turns, taken).await.is_err() {
+        if notify(kernel, &entries, inodes).await.is_err() {
             let now = kernel.now();
-            let expiry = locked(&self.0).records.last_expiry(now);
+            let expiry = locked(&self.0).last_expiry(now);
             kernel.sleep(expiry.since(now)).await;
         }
+    }
+
+    /// Deals with the late replies about inodes whose lock leaves. Returns those to invalidate.
+    fn release_late(
+        &self,
+        kernel: &impl Kernel,
+        covers: impl Fn(Ino) -> bool,
+        perform: &impl Fn(Action),
+    ) -> Vec<Ino> {
+        let (late, expiries) = {
+            let state = &mut *locked(&self.0);
+            let mut late = state.barrier.take_late(kernel.now(), &covers);
+            let names = std::mem::take(&mut late.names);
+            (late, state.late_names.release(state.last_invalidation, &covers, names))
+        };
+
+        for (place, mark) in expiries {
+            perform(Work::ExpireLateName(place, mark).into());
+        }
+        for (thread, inodes) in late.undiscardable {
+            perform(Work::AwaitLateThread(thread, inodes).into());
+        }
+        mutant!(LateAttributesKept => return Vec::new());
+        late.inodes
     }
 
     /// Ends an invalidation. Returns the one that has waited for it, which is admitted.
@@ -301,10 +296,12 @@ impl Metadata {
 
     /// Invalidates all attributes and ACLs, because the lease has expired. The kernel's clock may
     /// have stopped with the host. Without a directory's attributes it uses no entry there either.
-    pub(super) fn invalidate_all(&self, kernel: &impl Kernel, turns: &Turns) {
-        let inodes = locked(&self.0).records.inodes();
+    pub(super) fn invalidate_all(&self, kernel: &impl Kernel, perform: &impl Fn(Action)) {
+        let mut inodes = self.release_late(kernel, |_| true, perform);
+        inodes.extend(locked(&self.0).records.inodes());
         for ino in inodes {
-            turns.invalidate_attributes(kernel, ino);
+            // An error means that the connection has ended.
+            let _ = kernel.invalidate_attributes(ino);
         }
     }
 
@@ -316,28 +313,49 @@ impl Metadata {
 
     /// Waits until every TTL has expired by the kernel's clock.
     pub(super) async fn await_expiry(&self, kernel: &impl Kernel) {
-        let expiry = locked(&self.0).records.expires_by();
+        let expiry = locked(&self.0).expires_by;
         kernel.sleep(expiry.since(kernel.now())).await;
     }
 
     pub(super) fn save(&self, now: Instant, records: &mut Vec<Record>) {
         let State {
+            names,
             records: cached,
             barrier,
-            // These concern calls and invalidations in progress, or start again.
-            resizes: _,
+            longest_ttl,
+            expires_by,
+            // These concern starved threads and invalidations in progress, or start again.
+            late_names: _,
             last_invalidation: _,
             expiring: _,
             next_sweep: _,
         } = &*locked(&self.0);
-        cached.save(now, records);
+
+        let ttl_ns = longest_ttl.as_nanos() as u64;
+        records.push(Record::LongestTtl { ttl_ns, expires_by: *expires_by });
+        names.save(expiry(now, *longest_ttl), records);
+        cached.save(records);
         barrier.save(now, records);
     }
 
     pub(super) fn restore(&self, record: &Record) {
         let mut state = locked(&self.0);
+        if let Record::LongestTtl { ttl_ns, expires_by } = *record {
+            state.longest_ttl = Duration::from_nanos(ttl_ns);
+            state.expires_by = expires_by;
+        }
+        state.names.restore(record);
         state.records.restore(record);
         state.barrier.restore(record);
+    }
+
+    /// Ends the records of the replies whose threads are seen to have applied them.
+    async fn observe(&self, kernel: &impl Kernel, replies: &[Awaited]) {
+        for reply in replies {
+            if self.has_applied(kernel, *reply).await {
+                locked(&self.0).barrier.on_call_left(kernel.now(), *reply);
+            }
+        }
     }
 
     /// Whether observing a reply's thread proves that it has applied the reply.
@@ -373,21 +391,16 @@ impl Metadata {
             awaited.retain(|reply| state.barrier.must_wait(now, lock, *reply, inodes));
         };
 
-        let mut pause = POLL_MIN;
+        let mut backoff = Backoff::new();
         loop {
             retain(&mut awaited);
-            for reply in &awaited {
-                if self.has_applied(kernel, *reply).await {
-                    locked(&self.0).barrier.on_call_left(*reply);
-                }
-            }
+            self.observe(kernel, &awaited).await;
             retain(&mut awaited);
             if awaited.is_empty() {
                 return;
             }
 
-            let reaches_longest_pause = pause < POLL_MAX && 2 * pause >= POLL_MAX;
-            if reaches_longest_pause {
+            if backoff.reaches_longest() {
                 // A thread that spins on a cached path never blocks and sends no request. Expiring
                 // its entry early is harmless, and makes it send one.
                 for reply in &awaited {
@@ -397,17 +410,39 @@ impl Metadata {
                     }
                 }
             }
-            kernel.sleep(pause).await;
-            pause = POLL_MAX.min(2 * pause);
+            backoff.pause(kernel).await;
         }
     }
 }
 
 impl State {
+    /// The time by which everything that has been replied so far will have expired.
+    fn last_expiry(&self, now: Instant) -> Instant {
+        expiry(now, self.longest_ttl)
+    }
+
+    /// Records a TTL of a reply that is written now. Returns its expiry time, unless it is zero.
+    fn note_ttl(&mut self, now: Instant, ttl: Duration) -> Option<Instant> {
+        if ttl.is_zero() {
+            return None;
+        }
+        self.longest_ttl = self.longest_ttl.max(ttl);
+        self.expires_by = self.expires_by.max(expiry(now, ttl));
+        Some(expiry(now, ttl))
+    }
+
+    fn sweep(&mut self, kernel: &impl Kernel, now: Instant) {
+        self.next_sweep = now.plus(SWEEP_INTERVAL);
+        self.names.sweep(now);
+        self.records.sweep(now);
+        self.barrier.sweep(now, |thread| kernel.has_exited(thread));
+        self.late_names.sweep(|place| self.barrier.has_name(place));
+    }
+
     /// Records what a reply lets the kernel cache, and returns the TTLs that it may carry.
     fn record(
         &mut self,
-        now: Instant,
+        kernel: &impl Kernel,
         thread: u32,
         subject: &Subject,
         outcome: Outcome<'_>,
@@ -415,10 +450,9 @@ impl State {
         // The barrier has one record for each thread, and all unidentified ones would share it.
         assert_ne!(thread, 0, "an unidentified thread gets no TTL");
 
+        let now = kernel.now();
         if self.next_sweep <= now {
-            self.next_sweep = now.plus(SWEEP_INTERVAL);
-            self.records.sweep(now);
-            self.barrier.sweep(now);
+            self.sweep(kernel, now);
         }
 
         let mut ttl = outcome.ttl.delivered_at(self.last_invalidation);
@@ -429,8 +463,17 @@ impl State {
             (Subject::Listing(dir), Ok(Reply::Bytes)) => {
                 let entries = || EntryReader::new(outcome.listing).with_attrs();
                 self.limit_ttls(&mut ttl, *dir, None, entries().count());
+                if !self.late_names.is_empty()
+                    && entries().any(|entry| self.late_names.has_doubt(entry.ino))
+                {
+                    ttl.attributes = Duration::ZERO;
+                }
+                if !ttl.names.max(ttl.attributes).is_zero() {
+                    sent.listing = Some((*dir, outcome.listing.into()));
+                }
+
                 for entry in entries() {
-                    self.records.add_entry(now, *dir, entry.name, ttl.names);
+                    self.add_name(now, (*dir, entry.name), &ttl);
                     if let Some(attr) = &entry.attr {
                         self.add_attr(now, attr, &ttl, &mut sent);
                     }
@@ -446,15 +489,17 @@ impl State {
         if let Subject::Lookup(place) | Subject::Create(place) = subject {
             let (dir, name) = place;
             self.limit_ttls(&mut ttl, *dir, Some(name), 1);
-            self.records.add_entry(now, *dir, name, ttl.names);
-
-            let may_revalidate = is_lookup && attr.is_some();
-            if may_revalidate && !ttl.names.is_zero() {
-                sent.entry = Some(place.clone());
+            self.add_name(now, (*dir, name), &ttl);
+            if !ttl.names.is_zero() {
+                sent.entries.push(place.clone());
+                sent.may_revalidate = is_lookup && attr.is_some();
             }
         }
 
         if let Some(attr) = attr {
+            if self.late_names.has_doubt(attr.ino) {
+                ttl.attributes = Duration::ZERO;
+            }
             self.add_attr(now, attr, &ttl, &mut sent);
 
             // After an invalidation, a LOOKUP reply can still create the inode again.
@@ -462,11 +507,11 @@ impl State {
             let is_discardable = is_getattr || (is_lookup && ttl.for_attr(attr).is_zero());
             let ino = attr.ino;
             let grant = ttl.grant;
-            let is_prompt = ttl.is_prompt && self.resizes.of(now, ino, thread).next().is_none();
+            let is_prompt = ttl.is_prompt;
             sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable, is_getattr });
         }
 
-        if !sent.locks.is_empty() {
+        if !sent.locks.is_empty() || !sent.entries.is_empty() {
             self.barrier.add(now, thread, sent, ttl.names.max(ttl.attributes));
         }
         ttl
@@ -475,15 +520,23 @@ impl State {
     /// Shortens the TTLs of a reply with `count` entries, if the records are full or a rename is in
     /// flight. A listing has no `name`.
     fn limit_ttls(&self, ttl: &mut ReplyTtl, dir: Ino, name: Option<&[u8]>, count: usize) {
-        ttl.names = self.records.limit_entry_ttl(count, ttl.names);
-        if self.records.is_renaming(dir, name) {
+        ttl.names = self.names.limit_ttl(count, ttl.names);
+        if self.names.is_renaming(dir, name) {
             ttl.names = Duration::ZERO;
             ttl.attributes = Duration::ZERO;
         }
     }
 
+    fn add_name(&mut self, now: Instant, (dir, name): (Ino, &[u8]), ttl: &ReplyTtl) {
+        if let Some(expiry) = self.note_ttl(now, ttl.names) {
+            self.names.add(dir, name, expiry);
+        }
+    }
+
     fn add_attr(&mut self, now: Instant, attr: &Attr, ttl: &ReplyTtl, sent: &mut Sent) {
-        self.records.add_attributes(now, attr.ino, ttl.for_attr(attr));
+        if let Some(expiry) = self.note_ttl(now, ttl.for_attr(attr)) {
+            self.records.add(attr.ino, expiry);
+        }
         let lock = LockName::inode(attr.ino);
         if !sent.locks.contains(&lock) {
             sent.locks.push(lock);
@@ -491,15 +544,21 @@ impl State {
     }
 }
 
+/// The latest expiry time of a reply that is written now, and is not applied late. The TTL starts
+/// when the calling thread applies the reply, and the kernel rounds it up to clock ticks.
+fn expiry(now: Instant, ttl: Duration) -> Instant {
+    now.plus(ttl.max(REPLY_DELAY_MAX) + REPLY_DELAY_MAX)
+}
+
 /// Expires the entries, and then invalidates the inodes. Goes on after an error, and returns the
 /// first.
 async fn notify(
     kernel: &impl Kernel,
-    turns: &Turns,
-    Taken { entries, mut inodes }: Taken,
+    entries: &[EntryKey],
+    mut inodes: Vec<Ino>,
 ) -> io::Result<()> {
     let mut result = Ok(());
-    for (dir, name) in &entries {
+    for (dir, name) in entries {
         mutant!(EntriesNotExpired => continue);
         result = result.and(kernel.expire_entry(*dir, name).await.map(drop));
     }
@@ -508,8 +567,7 @@ async fn notify(
     inodes.dedup();
     for ino in inodes {
         mutant!(AttributesNotInvalidated => continue);
-        let notification = async { kernel.invalidate_attributes(ino).map(drop) };
-        result = result.and(turns.notify(kernel, ino, true, notification).await);
+        result = result.and(kernel.invalidate_attributes(ino).map(drop));
     }
     result
 }

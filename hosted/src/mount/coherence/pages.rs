@@ -19,7 +19,7 @@
 //! * A file is recorded before its pages are read, under their lock. It stays recorded until all of
 //!   them were dropped while none could be read.
 //! * While a file is open for reading and writing, its pages are read under the write lock. The
-//!   kernel drops older pages itself, before that open returns.
+//!   kernel drops older pages itself, at each mmap(2) of that descriptor.
 //! * If pages can be dirty, a write and a read of them reach the client in their order of arrival,
 //!   the second after the first has been executed. So no such page is cached while a write bypasses
 //!   it. Two appends keep their order too: they may be parts of one asynchronous append.
@@ -29,14 +29,13 @@
 //!   invalidation skips the reads that wait for it. When another read arrives, a new attempt
 //!   starts, and the first attempt to finish counts.
 
-use super::byte_ranges::{ALL, PageSize, overlap, without};
-use super::lost_pages::{LostPages, Replaced};
-use super::rereads::Rereads;
+use super::inode_bits::{WORD, inodes};
 use super::{Action, Work};
 use crate::fuse::{Buffer, Caching};
-use crate::mount::coherence::records::{WORD, inodes};
 use crate::mount::continuity::{CrashState, Record};
+use byte_ranges::{overlap, without};
 use cached_inodes::CachedInodes;
+use lost_pages::LostPages;
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{
@@ -48,13 +47,25 @@ use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
 use outrider_hal::Instant;
+use rereads::Rereads;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+mod byte_ranges;
 mod cached_inodes;
 mod closed_files;
+mod drops;
+mod lost_pages;
+mod policy;
+mod replies;
+mod rereads;
 #[cfg(test)]
 mod tests;
+
+pub(super) use byte_ranges::ALL;
+pub use byte_ranges::PageSize;
+pub(super) use lost_pages::Replaced;
+pub use policy::PagePolicy;
 
 /// A request's effect on the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -104,10 +115,6 @@ pub(super) struct Attempt {
     pub(super) ranges: Vec<Range<u64>>,
     /// They may have been modified through a mapping.
     pub(super) may_be_dirty: bool,
-    /// It leaves none of the pages that the kernel has been given so far.
-    pub(super) is_complete: bool,
-    /// A lock waits for it, so the file's page reads wait too.
-    pub(super) is_for_lock: bool,
 }
 
 /// An invalidation in progress.
@@ -274,7 +281,7 @@ impl Pages {
         most: Caching,
     ) -> Caching {
         let file = self.file(ino);
-        let caching = if most == Caching::DropAndBypass || may_store(access) {
+        let caching = if most == Caching::DropAndBypass {
             Caching::DropAndBypass
         } else if access.writes() || file.writing > 0 {
             Caching::Bypass
@@ -492,6 +499,11 @@ impl Pages {
         self.cached.has(ino)
     }
 
+    /// Whether it may have some, and none can be dirty.
+    pub(super) fn has_only_clean(&self, ino: Ino) -> bool {
+        self.cached.has(ino) && !self.cached.may_be_dirty(ino)
+    }
+
     /// The ranges of a file in which no page read waits.
     pub(super) fn readable(&self, ino: Ino) -> Vec<Range<u64>> {
         let queue = self.files.get(&ino).into_iter().flat_map(|file| &file.queue);
@@ -614,16 +626,14 @@ impl Pages {
 
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
-        let PageInvalidation { files, range, then, awaits_reads, is_due, is_undisturbed, .. } =
+        let PageInvalidation { files, range, awaits_reads, is_due, is_undisturbed, .. } =
             self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
 
         let may_be_dirty = self.cached.may_be_dirty(ino);
-        let is_complete = *range == ALL && *awaits_reads;
-        let is_for_lock = !matches!(then, None | Some(Action::Submit(..)));
         let ranges = vec![range.clone()];
-        let mut attempt = Attempt { ino, ranges, may_be_dirty, is_complete, is_for_lock };
+        let mut attempt = Attempt { ino, ranges, may_be_dirty };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
 
         *is_undisturbed &= file.queue.iter().all(|entry| entry.act == Act::Writes);

@@ -69,6 +69,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 None => self.handle_answers(&mut self.admit(Some(Waiting { id, request }))),
             },
             Action::Fail(id, error) => self.fail(id, error, None),
+            Action::Forget(ino) => self.forget_lookup(ino),
             Action::Run(_) => self.defer(action),
             Action::RepliesApplied(invalidation) => {
                 self.drive_client(|client, now| client.replies_applied(now, &invalidation));

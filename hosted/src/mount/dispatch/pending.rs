@@ -1,11 +1,11 @@
 //! The state that is kept for a request from its arrival until its reply.
 
 use super::copying::Copying;
+use super::failed_writes::write_handle;
 use super::sums::Sums;
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
-use crate::mount::coherence::failed_writes::write_handle;
 use crate::mount::control::status::RequestTimer;
 use crate::mount::inbox::Inbox;
 use outrider_core::client::op::query::Query;

@@ -108,7 +108,6 @@ impl Dispatcher<Handle<MountNode>> {
                 let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
                 if replies.unanswered() != Some(calls + waiters.len())
                     || !client.rejoin.is_at_rest()
-                    || coherence.awaits_threads(kernel.now())
                 {
                     return Err(Busy::Client(Obstacle::Requests));
                 }

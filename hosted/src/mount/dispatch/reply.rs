@@ -4,15 +4,12 @@ use super::pending::{Pending, RequestKind, Signal};
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{Caching, Filesystem, Replies, errno, wall_clock};
 use crate::mount::buffers::PoolBuf;
-use crate::mount::coherence::{Action, Delay, Kernel, Outcome, Tracked, block_on};
+use crate::mount::coherence::{Action, Answer, Delay, Kernel, Outcome, Tracked, block_on};
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
 use crate::sys::fault::{self, IncidentKind};
 use crate::sys::log;
-use outrider_core::client::op::{
-    Caller, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, RequestId,
-};
-use rustix::io::Errno;
+use outrider_core::client::op::{Caller, OpBuffer, OpError, Reply, ReplyTtl, Request, RequestId};
 use std::io::IoSlice;
 
 impl<H: ClientHandle> Dispatcher<H> {
@@ -55,7 +52,8 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
             Some(mut pending) => {
                 let delay = self.kernel.get().and_then(|kernel| {
-                    self.coherence.delay(kernel, (id, &mut pending.tracked), &mut result, &mut ttl)
+                    let answer = Answer { result: &mut result, ttl: &mut ttl };
+                    self.coherence.delay(kernel, (id, &mut pending.tracked), answer)
                 });
                 match delay.and_then(|delay| Some((delay, self.this.upgrade()?))) {
                     Some((delay, this)) => {
@@ -63,7 +61,8 @@ impl<H: ClientHandle> Dispatcher<H> {
                         let tracked = std::mem::take(&mut pending.tracked);
                         locked(&self.pending).insert(id, pending);
                         self.pool.run(move || {
-                            if let Some(pending) = this.await_delay(id, tracked, delay) {
+                            let answer = Answer { result: &mut result, ttl: &mut ttl };
+                            if let Some(pending) = this.await_delay(id, tracked, delay, answer) {
                                 this.send_reply(id, pending, result, op_buffer, ttl);
                             }
                         });
@@ -76,7 +75,13 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     /// Waits for a reply's delay. Returns its record, unless the request was submitted again.
-    fn await_delay(&self, id: RequestId, mut tracked: Tracked, delay: Delay) -> Option<Pending> {
+    fn await_delay(
+        &self,
+        id: RequestId,
+        mut tracked: Tracked,
+        delay: Delay,
+        answer: Answer<'_>,
+    ) -> Option<Pending> {
         if delay.discards_data() {
             self.free_read_buffer(id);
         }
@@ -84,7 +89,8 @@ impl<H: ClientHandle> Dispatcher<H> {
         if let Some(kernel) = self.kernel.get() {
             let perform = |action| self.perform(action);
             block_on(async {
-                again = self.coherence.await_delay(kernel, &mut tracked, delay, perform).await;
+                let waiting = (&mut tracked, delay);
+                again = self.coherence.await_delay(kernel, waiting, answer, perform).await;
             });
         }
 
@@ -107,11 +113,12 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Removes the attributes that the kernel must not get from a listing.
     fn withhold_attributes(&self, listing: &mut OpBuffer<PoolBuf>) {
-        let (len, forgotten) = self.coherence.withhold_attributes(&mut listing.buf[..listing.len]);
+        let Some(kernel) = self.kernel.get() else { return };
+        let entries = &mut listing.buf[..listing.len];
+        let (len, forgotten) = self.coherence.withhold_attributes(kernel, entries);
         listing.len = len;
         for ino in forgotten {
-            let (caller, op) = (Caller::checked(0, 0, 0), Op::Forget { ino, lookups: 1 });
-            self.forget(RequestId(0), Request { caller, now: wall_clock(), op, buffer: None });
+            self.forget_lookup(ino);
         }
     }
 
@@ -142,10 +149,6 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
 
             let tracked = std::mem::take(&mut pending.tracked);
-            if tracked.is_refused() {
-                // If the kernel passes this on, it is the error after which programs try again.
-                replies.set_errno(id, Errno::INTR);
-            }
             if self.coherence.closes_with_lost_stores(&tracked) {
                 result = result.and(Err(OpError::Io));
             }

@@ -287,8 +287,8 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         default: "for files that have not changed in the last 3 s, snapshots and programs",
         help: "Whether the page cache serves read(2) for all read-only opens, or for none. \
                With pagecache, a file that is still being written is read through it too, and \
-               the first change of its size waits up to 0.5 s. With nopagecache, every read is \
-               a request to the mount, and never depends on timing.",
+               its appends then wait for its readers. With nopagecache, every read is a request \
+               to the mount.",
         effect: Effect::Flag(|it, name| it.page_cache = Some(name == "pagecache")),
     },
     MountOption {

@@ -16,6 +16,7 @@
 
 use super::{Inode, Kernel, Pid, STALL_MAX, State};
 use crate::model::OpOutput;
+use crate::sim::rng::Chance;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::Mount;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
@@ -73,7 +74,7 @@ pub(super) struct CachedInode {
     /// The size up to which pages are read. Writes and short page reads change it too.
     pub(super) size: u64,
     pub(super) acl: Acl,
-    /// The size that a truncation in flight asks for.
+    /// The size that a truncation or an allocation in flight asks for.
     pub(super) resizing_to: Option<u64>,
 }
 
@@ -101,6 +102,11 @@ impl KernelCache {
         self.names.get(key).map(|dentry| dentry.until.take()).is_some()
     }
 
+    /// Drops a dentry, so that a revalidation in progress renews one that no walk finds.
+    pub(super) fn unhash(&mut self, key: &DentryKey) -> bool {
+        self.names.remove(key).is_some()
+    }
+
     /// Drops a dentry, unless it is being revalidated. Returns whether it did.
     pub(super) fn reclaim(&mut self, key: &DentryKey) -> bool {
         self.names.get(key).is_some_and(|dentry| Rc::strong_count(dentry) == 1)
@@ -118,10 +124,15 @@ impl KernelCache {
 }
 
 impl State {
-    /// When a TTL of this reply ends. The mount assumes that a reply is applied soon, so one whose
-    /// host was paused meanwhile is not cached.
+    fn has_starved_threads(&self) -> bool {
+        self.behaviour.starves != Chance::default()
+    }
+
+    /// When a TTL of this reply ends. Where no thread starves, a reply can only be that late
+    /// because its whole host was paused, and it is not cached.
     pub(super) fn expiry(&self, reply: &ReplyCacheInfo, ttl: Duration) -> Instant {
-        match ttl.is_zero() || self.now.since(reply.written) > 3 * STALL_MAX {
+        let is_late = self.now.since(reply.written) > 3 * STALL_MAX;
+        match ttl.is_zero() || (is_late && !self.has_starved_threads()) {
             true => Instant(0),
             false => self.now.plus(ttl + TTL_ROUNDING),
         }
@@ -144,6 +155,7 @@ impl State {
         let (version, is_outdated) =
             (self.cache.version, self.cache.is_changed_since(attr.ino, reply));
         let until = self.expiry(reply, reply.ttl.for_attr(attr));
+        let has_starved_threads = self.has_starved_threads();
         let cached = &mut self.inode(attr.ino).cached;
         if cached.attr.is_none() {
             cached.size = attr.size;
@@ -154,6 +166,8 @@ impl State {
         if is_discarded && !reply.is_never_discarded {
             return false;
         }
+        // Since Linux 6.6 such a reply then gets no TTL. Earlier kernels can keep a starved one.
+        let is_outdated = is_outdated || is_discarded && has_starved_threads;
         (cached.attr, cached.version, cached.size) = (Some(*attr), version, attr.size);
         cached.until = if is_outdated { Instant(0) } else { until };
         old.mtime != attr.mtime
@@ -190,7 +204,11 @@ impl State {
     /// Checks that the mount's locks cover everything that the kernel would use.
     pub(super) fn check_caches(&self, now: Instant, mount: &Mount<'_>) -> Result<(), String> {
         for (key, dentry) in self.cache.names.iter().filter(|(_, it)| it.until.get() > now) {
-            if !mount.lock_mode(key.0).reads() && self.names.get(key).copied() == dentry.ino {
+            // A starved thread can renew an entry, but a walk needs the directory's attributes too.
+            let is_guarded = self.has_starved_threads()
+                && self.inodes.get(&key.0).is_none_or(|dir| dir.cached.until <= now);
+            let is_reachable = !is_guarded && self.names.get(key).copied() == dentry.ino;
+            if is_reachable && !mount.lock_mode(key.0).reads() {
                 return Err(format!("the entry {key:?} is cached without its lock"));
             }
         }
@@ -244,7 +262,7 @@ impl State {
             (&request.call.op.clone(), request.children.clone(), request.cache_info);
         let changed = match op {
             // Their threads do that, when they apply the reply.
-            Op::Write { .. } | Op::Release { .. } | Op::Open { .. }
+            Op::Write { .. } | Op::Fallocate { .. } | Op::Release { .. } | Op::Open { .. }
                 if self.behaviour.reads_pages =>
             {
                 [None; 2]
@@ -323,7 +341,14 @@ impl Kernel {
     /// Serves a getattr from the cache, if the attributes are valid.
     pub(super) fn getattr_cached(&self, round: Option<u32>, ino: Ino) -> Option<Attr> {
         let is_valid = |inode: &&Inode| inode.cached.until > self.now();
-        let attr = self.0.borrow().inodes.get(&ino).filter(is_valid)?.cached.attr?;
+        let state = self.0.borrow();
+        let cached = &state.inodes.get(&ino).filter(is_valid)?.cached;
+        let mut attr = cached.attr?;
+        if state.behaviour.reads_pages {
+            attr.size = cached.size;
+        }
+        drop(state);
+
         self.record_cache_hit(round, &Op::Getattr { ino }, &Ok(Reply::Attr(attr).into()));
         Some(attr)
     }

@@ -18,6 +18,7 @@ mod paged_reads;
 mod permissions;
 
 pub use directories::OpenDir;
+pub use paged_reads::WriteStep;
 
 use super::cache::{Acl, ReplyCacheInfo};
 use super::sema::RwMode;
@@ -34,6 +35,7 @@ use outrider_core::format::item::FileKind;
 use outrider_hosted::fuse::Caching;
 use permissions::{READ, SEARCH, WRITE};
 use std::cell::RefMut;
+use std::time::Duration;
 
 /// A path: its components from the root.
 pub type Path = Vec<NameBuf>;
@@ -152,6 +154,11 @@ impl Process {
         self.state().has_lock_file = has_one;
     }
 
+    /// Lets it get no processor for this long, after its next reply.
+    pub fn starve_after_next_reply(&self, duration: Duration) {
+        self.state().next_stall = Some(duration);
+    }
+
     /// Waits for something outside the mount, where `/proc` can show that.
     pub async fn idle<T>(&self, wait: impl Future<Output = T>) -> T {
         self.state().is_idle = true;
@@ -247,7 +254,10 @@ impl Process {
     }
 
     async fn lock(&self, pin: &Pin, hold: RwMode) -> LockGuard {
-        self.kernel.lock(Some(pin.ino), hold).await
+        self.state().is_locking = true;
+        let guard = self.kernel.lock(Some(pin.ino), hold).await;
+        self.state().is_locking = false;
+        guard
     }
 
     /// Looks up a name. `locked` is true if the caller holds the directory's lock.
@@ -492,14 +502,21 @@ impl Process {
     }
 
     async fn open_inode(&self, pin: Pin, flags: OpenFlags) -> Result<File> {
-        self.may(&pin, READ | WRITE).await?;
-        let done = self.request(Op::Open { ino: pin.ino, how: how(flags) }).await?;
+        let how = how(flags);
+        let mask =
+            if how.access == OpenAccess::Read && !how.truncate { READ } else { READ | WRITE };
+        self.may_open(&pin, mask).await?;
+
+        let done = self.request(Op::Open { ino: pin.ino, how }).await?;
         let Reply::Opened(handle) = done.reply else { panic!("not opened") };
+        self.state().opened.insert(pin.ino);
+
         let is_paged = self.last_reply().caching == Some(Caching::ReadThrough);
+        // Such a file counts as mapped at once, and each mmap(2) of it drops the pages.
+        let is_mapped = how.access == OpenAccess::ReadWrite;
         if flags.truncate && self.kernel.0.borrow().behaviour.reads_pages {
-            self.kernel.0.borrow_mut().resize(pin.ino, |_| 0);
-            self.kernel.truncate_pages(self.pid, pin.ino, 0).await;
-        } else if !keeps_pages(self.last_reply()) {
+            self.empty(&pin).await;
+        } else if is_mapped || !keeps_pages(self.last_reply()) {
             self.kernel.drop_pages(self.pid, pin.ino, 0..u64::MAX).await;
         }
         Ok(File { pin, handle, append: flags.append, is_paged })

@@ -1,18 +1,17 @@
 //! The mount's side of the FUSE connection. As the dispatcher of `outrider mount` does, it passes
 //! requests and replies through the real [`Coherence`], and performs that module's actions.
 
-use super::calls::Process;
 use super::threads::Threads;
 use super::{Kernel, Pid, Stage};
 use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform, Visibility};
 use crate::sim::rng::Chance;
 use outrider_core::client::node::MountState;
-use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
+use outrider_core::client::op::{Caller, Op, OpError, Reply, ReplyTtl, Request, RequestId};
 use outrider_hal::Instant;
-use outrider_hosted::fuse::{Caching, Details};
+use outrider_hosted::fuse::Caching;
 use outrider_hosted::mount::coherence::{
-    Action, Coherence, Outcome, PagePolicy, PageSize, Tracked,
+    Action, Answer, Coherence, Outcome, PagePolicy, PageSize, Tracked,
 };
 use outrider_hosted::mount::rejoin::Task;
 use std::cell::{Cell, RefCell};
@@ -24,8 +23,6 @@ const POLICY: PagePolicy = PagePolicy {
     caches_mutable_files: false,
     caches_resting_files: true,
 };
-/// The threads with which the mount asks for attributes have ids above this.
-const OWN_THREADS: u32 = 1 << 30;
 
 /// A request that the mount has read.
 struct InFlight {
@@ -36,14 +33,27 @@ struct InFlight {
     submitted: Option<u64>,
     /// The client's reply, and when the mount gets round to writing it.
     finished: Option<(Result<OpOutput, OpError>, ReplyTtl, Instant)>,
-    /// While a task of the coherence code holds the reply back: where it will leave `tracked`, and
-    /// the operation that replaces the reply.
+    /// While a task of the coherence code holds the reply back: where it will leave its state.
     delay: Option<Rc<Cell<Option<AfterDelay>>>>,
 }
 
-type AfterDelay = (Tracked, Option<Op>);
+struct AfterDelay {
+    tracked: Tracked,
+    result: Result<Reply, OpError>,
+    ttl: ReplyTtl,
+    /// The operation that replaces the reply.
+    again: Option<Op>,
+}
 
 impl InFlight {
+    /// Replaces the reply and the TTLs of its result.
+    fn set_result(&mut self, result: Result<Reply, OpError>, new_ttl: ReplyTtl) {
+        let (done, ttl, _) = self.finished.as_mut().expect("it has finished");
+        let data = done.as_mut().map(|done| std::mem::take(&mut done.data)).unwrap_or_default();
+        *done = result.map(|reply| OpOutput { data, ..reply.into() });
+        *ttl = new_ttl;
+    }
+
     fn is_due(&self, now: Instant) -> bool {
         self.finished.as_ref().is_some_and(|(.., at)| *at <= now) && self.delay.is_none()
     }
@@ -95,18 +105,6 @@ impl FrontEnd {
     }
 
     pub(super) fn run_tasks(&mut self) {
-        let files = std::mem::take(&mut self.kernel.0.borrow_mut().own_stats);
-        for ino in files {
-            let counts = Rc::clone(&self.kernel.0.borrow().counts);
-            counts.borrow_mut().own_stats += 1;
-            let thread = Pid(OWN_THREADS + counts.borrow().own_stats as u32);
-            let (process, pin) = (Process::new(&self.kernel, thread), self.kernel.pin(ino));
-            self.tasks.spawn(async move {
-                // The mount notices a failure by the lack of its effect.
-                let _ = process.refresh(&pin, Details::default()).await;
-                process.exit();
-            });
-        }
         self.tasks.run(&self.kernel.progress());
     }
 
@@ -179,16 +177,13 @@ impl FrontEnd {
     /// Passes a result to the coherence code, which may change it, or hold it back.
     fn begin_delay(&mut self, id: u64) {
         let request = self.in_flight.get_mut(&id).expect("it is in flight");
-        let (done, ttl, _) = request.finished.as_mut().expect("it has finished");
+        let (done, ttl, _) = request.finished.as_ref().expect("it has finished");
         let mut result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
-        let delay = self.coherence.delay(
-            &self.kernel,
-            (RequestId(id), &mut request.tracked),
-            &mut result,
-            ttl,
-        );
-        let data = done.as_mut().map(|done| std::mem::take(&mut done.data)).unwrap_or_default();
-        *done = result.map(|reply| OpOutput { data, ..reply.into() });
+        let mut ttl = *ttl;
+        let answer = Answer { result: &mut result, ttl: &mut ttl };
+        let delay =
+            self.coherence.delay(&self.kernel, (RequestId(id), &mut request.tracked), answer);
+        request.set_result(result, ttl);
         let Some(delay) = delay else { return };
 
         let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
@@ -197,8 +192,10 @@ impl FrontEnd {
             (std::mem::take(&mut request.tracked), Rc::clone(request.delay.insert(Rc::default())));
         self.tasks.spawn(async move {
             let perform = |action| actions.borrow_mut().push_back(action);
-            let again = coherence.await_delay(&kernel, &mut tracked, delay, perform).await;
-            after.set(Some((tracked, again)));
+            let answer = Answer { result: &mut result, ttl: &mut ttl };
+            let again =
+                coherence.await_delay(&kernel, (&mut tracked, delay), answer, perform).await;
+            after.set(Some(AfterDelay { tracked, result, ttl, again }));
             delays_ended.set(true);
         });
     }
@@ -207,11 +204,12 @@ impl FrontEnd {
     fn end_delays(&mut self) {
         self.delays_ended.set(false);
         for (id, request) in &mut self.in_flight {
-            let Some((tracked, again)) = request.delay.as_ref().and_then(|after| after.take())
-            else {
+            let Some(after) = request.delay.as_ref().and_then(|after| after.take()) else {
                 continue;
             };
+            let AfterDelay { tracked, result, ttl, again } = after;
             (request.tracked, request.delay) = (tracked, None);
+            request.set_result(result, ttl);
             if let Some(op) = again {
                 request.finished = None;
                 let (caller, now) = (Caller::checked(0, 0, 0), request.call.now);
@@ -230,11 +228,7 @@ impl FrontEnd {
             self.defer(self.coherence.drop_uncovered_pages());
         }
 
-        let can_save = || {
-            self.is_idle()
-                && !self.coherence.has_uncovered_pages()
-                && !self.coherence.awaits_threads(now)
-        };
+        let can_save = || self.is_idle() && !self.coherence.has_uncovered_pages();
         if (is_client_reloaded || self.is_reload_due) && can_save() {
             self.is_reload_due = false;
             self.reload(now);
@@ -294,7 +288,8 @@ impl FrontEnd {
             let (mut done, ttl, _) = request.finished.expect("it has finished");
             if let Some(listing) = done.as_mut().ok().filter(|_| request.tracked.lists_attributes())
             {
-                let (len, forgotten) = self.coherence.withhold_attributes(&mut listing.data);
+                let (len, forgotten) =
+                    self.coherence.withhold_attributes(&self.kernel, &mut listing.data);
                 listing.data.truncate(len);
                 self.kernel
                     .0
@@ -350,7 +345,7 @@ impl FrontEnd {
             pid.filter(|_| platform.visibility != Visibility::NoThread).map_or(0, |it| it.0);
         let caller = Caller::checked(call.user.uid, call.user.gid, thread);
         let request = Request { caller, now: call.now, op: call.op.clone(), buffer: None };
-        let tracked = self.coherence.begin(RequestId(id), &request, details);
+        let tracked = self.coherence.begin(self.kernel.now(), (RequestId(id), &request), details);
         let (is_interrupted, submitted, finished, delay) = Default::default();
         self.in_flight
             .insert(id, InFlight { call, tracked, is_interrupted, submitted, finished, delay });
@@ -373,18 +368,27 @@ impl FrontEnd {
         match action {
             Action::Submit(RequestId(id), Request { caller, op, .. }) => {
                 let kernel = &mut *self.kernel.0.borrow_mut();
-                if let Some(ticket) = kernel.requests.get(&id).and_then(|sent| sent.ticket) {
+                let request = self.in_flight.get_mut(&id).expect("it is in flight");
+                // The check of a late name only borrows the id.
+                let is_check =
+                    matches!((&request.call.op, &op), (Op::Getattr { .. }, Op::Lookup { .. }));
+                if let Some(ticket) = kernel.requests.get(&id).and_then(|sent| sent.ticket)
+                    && !is_check
+                {
                     kernel.history.borrow_mut().amend(ticket, &op);
                 }
-                let request = self.in_flight.get_mut(&id).expect("it is in flight");
-                request.submitted =
-                    Some(platform.call_checked(Call { op, ..request.call.clone() }, caller.pid));
+
+                let call = platform.call_checked(Call { op, ..request.call.clone() }, caller.pid);
+                platform.set_kernel_check(call, caller.check);
+                request.submitted = Some(call);
                 kernel.interrupts.extend(request.is_interrupted.then_some(id));
             }
             Action::Fail(RequestId(id), error) => {
                 let request = self.in_flight.get_mut(&id).expect("it is in flight");
                 request.finished = Some((Err(error), ReplyTtl::default(), now));
+                self.begin_delay(id);
             }
+            Action::Forget(ino) => self.kernel.0.borrow_mut().forgets.push_back((ino, 1)),
             Action::Run(task) => {
                 let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
                 let actions = Rc::clone(&self.actions);

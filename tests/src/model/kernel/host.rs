@@ -94,8 +94,9 @@ impl Checker for Kernels {
             (INVALIDATIONS, counts.invalidations),
             ("cache records saved", counts.reloads),
             (LARGE_WRITE_BACKS, counts.large_write_backs),
-            ("page reads refused", counts.refused_reads),
-            ("attributes asked for by the mount", counts.own_stats),
+            ("threads starved", counts.starvations),
+            ("calls of a mount on its own files", counts.own_calls),
+            ("grace periods", counts.grace_periods),
         ]
     }
 }

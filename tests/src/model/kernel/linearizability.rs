@@ -15,6 +15,8 @@
 //!   is either the model's, or one that such an operation wrote at that offset.
 //! * A write that takes several transfers, as over shared blocks, grows its file in steps. As on a
 //!   local file system, attributes on its own host may show that. Reads and other hosts may not.
+//! * A write or a zeroing *marks* its file with its time before it changes a byte. Its own host can
+//!   see that at once, and other hosts when it has ended, even if it has failed.
 //! * A request that changes names or attributes succeeds only at an instant at which its caller has
 //!   permission. Other requests name an inode that the kernel has checked, and run as root.
 //! * A search that exceeds `TRIES_MAX` is reported as undecided, never as linearizable.
@@ -22,7 +24,7 @@
 use super::instance::MountInstance;
 use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};
 use outrider_core::client::op::{
-    Attr, EntryReader, FallocateMode, Handle, Op, OpError, Reply, SetAttr, WriteAt,
+    Attr, EntryReader, FallocateMode, Handle, Op, OpError, Reply, SetAttr, SetTime, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
@@ -100,9 +102,13 @@ struct Frame {
 /// these permissions and creation time `made`.
 #[must_use]
 pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -> Verdict {
-    let operations: Vec<&Operation> = operations.iter().filter(|of| matters(of)).collect();
+    let mut operations: Vec<&Operation> = operations.iter().filter(|of| matters(of)).collect();
     let partials: Vec<PartialWrite<'_>> =
         operations.iter().copied().filter_map(PartialWrite::of).collect();
+    let marks: Vec<Mark> =
+        (0..operations.len()).filter_map(|at| Mark::of(&operations, at)).collect();
+    operations.extend(marks.iter().map(|mark| &mark.operation));
+
     let state = Rc::new(State {
         model: Model::new(permissions, made),
         inos: BTreeMap::from([(dir, ROOT)]),
@@ -113,7 +119,7 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
     let mut dead: BTreeMap<Vec<bool>, Vec<Rc<State>>> = BTreeMap::new();
     let mut longest = (0, String::new());
     let mut tries = 0;
-    let candidates = candidates(&operations, &taken);
+    let candidates = candidates(&operations, &marks, &taken);
     let mut stack = vec![Frame { state, taken, candidates, next: 0 }];
     while let Some(frame) = stack.last_mut() {
         let is_left = |(at, of): (usize, &&Operation)| !frame.taken[at] && is_known(of);
@@ -147,7 +153,7 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
         if dead.get(&taken).is_some_and(|dead| dead.iter().any(|dead| **dead == state)) {
             continue;
         }
-        let candidates = self::candidates(&operations, &taken);
+        let candidates = self::candidates(&operations, &marks, &taken);
         stack.push(Frame { state: Rc::new(state), taken, candidates, next: 0 });
     }
     Verdict::NotLinearizable(longest.1)
@@ -248,6 +254,54 @@ fn is_read_only(op: &Op) -> bool {
     }
 }
 
+/// The first effect of a write or a zeroing, as an operation of its own with an unknown outcome.
+struct Mark {
+    /// The index of that write or zeroing.
+    call: usize,
+    ino: Ino,
+    operation: Operation,
+}
+
+impl Mark {
+    /// The mark of an operation, if that can overwrite bytes.
+    fn of(operations: &[&Operation], call: usize) -> Option<Mark> {
+        use FallocateMode::{PunchHole, Zero, ZeroKeepSize};
+        let marking = operations[call];
+        let ino = match marking.op {
+            Op::Write { at: WriteAt::End, .. } => return None,
+            Op::Write { ino, .. }
+            | Op::Fallocate { ino, mode: PunchHole | Zero | ZeroKeepSize, .. } => ino,
+            _ => return None,
+        };
+
+        let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+        let operation = Operation {
+            user: User::ROOT,
+            op: Op::Setattr { ino, handle: None, set },
+            data: Vec::new(),
+            outcome: Outcome::Unknown,
+            ..*marking
+        };
+        Some(Mark { call, ino, operation })
+    }
+}
+
+/// Whether an operation can come next, as far as the marks go. Those end `operations`.
+fn marks_allow(operations: &[&Operation], marks: &[Mark], taken: &[bool], at: usize) -> bool {
+    let first_mark = operations.len() - marks.len();
+    if let Some(mark) = at.checked_sub(first_mark) {
+        return !taken[marks[mark].call];
+    }
+
+    // A call keeps its lock from its mark on, so no other mount gets the attributes meanwhile.
+    let Outcome::Known(Ok(done)) = &operations[at].outcome else { return true };
+    let (Reply::Attr(attr) | Reply::Entry(attr)) = done.reply else { return true };
+    !marks.iter().zip(&taken[first_mark..]).any(|(mark, is_taken)| {
+        let is_in_progress = *is_taken && !taken[mark.call] && is_known(operations[mark.call]);
+        is_in_progress && mark.ino == attr.ino && mark.operation.mount != operations[at].mount
+    })
+}
+
 /// Bytes that an unknown or short operation may have left in a file's blocks, regardless of its
 /// effect on size and times.
 struct PartialWrite<'o> {
@@ -312,12 +366,13 @@ fn may_read(
 
 /// The operations that can come next: those that began before any remaining one ended. Operations
 /// with unknown outcomes are tried last.
-fn candidates(operations: &[&Operation], taken: &[bool]) -> Vec<usize> {
+fn candidates(operations: &[&Operation], marks: &[Mark], taken: &[bool]) -> Vec<usize> {
     let left = || operations.iter().enumerate().filter(|(at, _)| !taken[*at]);
     let known = left().filter(|(_, of)| is_known(of));
     let first_end = known.map(|(_, of)| of.ended).min().unwrap_or(u64::MAX);
     let mut all: Vec<(bool, u64, usize)> = left()
         .filter(|(_, of)| of.begun < first_end)
+        .filter(|(at, _)| marks_allow(operations, marks, taken, *at))
         .map(|(at, of)| (!is_known(of), of.ended, at))
         .collect();
     all.sort_unstable();
@@ -545,7 +600,11 @@ impl State {
                 _ if dots => true,
                 (Some(attr), Some(wanted)) => self.same(attr, wanted),
                 (None, None) => self.same_ino(entry.ino, wanted.ino),
-                (None, Some(_)) => may_omit && self.same_ino(entry.ino, wanted.ino),
+                // The mount withholds those of a file in use, unless its kernel has them already.
+                (None, Some(_)) => {
+                    (may_omit || entry.kind == FileKind::Regular)
+                        && self.same_ino(entry.ino, wanted.ino)
+                }
                 (Some(_), None) => false,
             };
             alike && same

@@ -47,7 +47,6 @@ impl State {
                 None => page.is_locked = false,
             }
         }
-        self.counts.borrow_mut().refused_reads += u64::from(done.is_none());
         self.progress.note();
     }
 }

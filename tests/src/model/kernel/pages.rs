@@ -168,16 +168,9 @@ impl Kernel {
 
     /// Waits for a locked page, where `/proc` can show that.
     pub(super) async fn blocked<T>(&self, pid: Pid, wait: impl Future<Output = T>) -> T {
-        let set = |is_blocked| {
-            self.0
-                .borrow_mut()
-                .processes
-                .entry(pid)
-                .and_modify(|process| process.is_blocked = is_blocked);
-        };
-        set(true);
+        self.update_process(pid, |process| process.is_blocked = true);
         let output = wait.await;
-        set(false);
+        self.update_process(pid, |process| process.is_blocked = false);
         output
     }
 

@@ -203,7 +203,8 @@ pub(super) struct Hosts {
 
 impl Hosts {
     pub(super) fn new(seed: u64, busy: Duration, programs: impl Fn(&mut Boot) + 'static) -> Hosts {
-        let behaviour = Behaviour { stalls: Chance(250_000), ..Behaviour::default() };
+        let behaviour =
+            Behaviour { stalls: Chance(250_000), reaches_own_files: true, ..Behaviour::default() };
         let (programs, rng) = (Box::new(programs), Rng::new(seed).fork("hosts"));
         let page_sizes = PageSizes::draw(seed);
         Hosts {

@@ -540,7 +540,7 @@ impl Application {
             }
             18..22 => self.process.ftruncate(&file, at).await,
             22..25 => self.fsync(&file).await,
-            25..27 => self.process.fstat(&file).await,
+            25..27 => self.process.fstat(&file).await.map(drop),
             27..29 => {
                 use FallocateMode as F;
                 let modes = [F::Allocate, F::AllocateKeepSize, F::PunchHole, F::Zero];

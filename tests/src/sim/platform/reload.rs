@@ -11,7 +11,7 @@ use crate::model::{OpOutput, User};
 use crate::sim::node::{Boot, Guest, Program};
 use outrider_core::arena::Arena;
 use outrider_core::client::node::{MountConfig, MountLimits};
-use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
+use outrider_core::client::op::{KernelCheck, Op, OpError, ReplyTtl, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::item::Time;
@@ -32,7 +32,7 @@ struct Kept {
     done: BTreeMap<u64, Result<OpOutput, OpError>>,
     reply_ttl: BTreeMap<u64, ReplyTtl>,
     invalidations: VecDeque<Invalidation>,
-    threads: BTreeMap<u64, u32>,
+    threads: BTreeMap<u64, (u32, KernelCheck)>,
     ids: u64,
     visibility: Visibility,
     protected_regular: u8,

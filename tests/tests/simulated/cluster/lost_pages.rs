@@ -30,7 +30,7 @@ fn after_failure(error: OpError) -> Host {
 
 fn call(host: &Host, op: Op, result: Result<Reply, OpError>) {
     let request = Request { caller: Caller::new(0, 0, 7), now: Time::default(), op, buffer: None };
-    let tracked = host.coherence.begin(RequestId(1), &request, Details::default());
+    let tracked = host.coherence.begin(host.now(), (RequestId(1), &request), Details::default());
     let policy = PagePolicy {
         most: Caching::Bypass,
         caches_mutable_files: false,

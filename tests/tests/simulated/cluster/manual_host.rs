@@ -2,7 +2,7 @@
 
 use outrider_core::format::Ino;
 use outrider_hal::Instant;
-use outrider_hosted::fuse::Notified;
+use outrider_hosted::fuse::{CachedAttributes, Notified, Values};
 use outrider_hosted::mount::coherence::{Coherence, Kernel, Observed, PageSize};
 use std::cell::Cell;
 use std::io;
@@ -31,6 +31,20 @@ impl Kernel for Host {
         self.now.set(self.now().plus(duration));
     }
 
+    fn wakeups(&self) -> u64 {
+        0
+    }
+
+    fn wake(&self) {}
+
+    async fn await_wakeup(&self, _: u64, most: Duration) {
+        self.sleep(most).await;
+    }
+
+    async fn drop_entry(&self, _: Ino, _: &[u8]) -> io::Result<Notified> {
+        Ok(Notified::Invalidated)
+    }
+
     fn can_expire_entries(&self) -> bool {
         true
     }
@@ -49,15 +63,19 @@ impl Kernel for Host {
 
     async fn write_back(&self, _: Ino) {}
 
-    fn may_stat_own_files(&self) -> bool {
+    fn may_call_own_files(&self) -> bool {
         false
     }
 
-    async fn cached_size(&self, _: Ino) -> Option<u64> {
+    async fn cached_attributes(&self, _: Ino) -> Option<CachedAttributes> {
         None
     }
 
-    fn ask_for_attributes(&self, _: Ino) {}
+    async fn refresh_attributes(&self, _: Ino, _: Option<Values>) -> Option<CachedAttributes> {
+        None
+    }
+
+    async fn seek_end(&self, _: Ino) {}
 
     fn writes_back_copies(&self) -> bool {
         false
@@ -69,7 +87,19 @@ impl Kernel for Host {
         Observed::LeftCall
     }
 
-    async fn completed_reads(&self, _: u32) -> Option<u64> {
+    fn has_exited(&self, _: u32) -> bool {
+        false
+    }
+
+    async fn runnable_threads(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    async fn run_time(&self, _: u32) -> Option<Duration> {
         None
+    }
+
+    async fn may_read(&self, _: u32, _: Ino, _: &[u32]) -> bool {
+        false
     }
 }

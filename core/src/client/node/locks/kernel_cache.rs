@@ -61,6 +61,10 @@ pub(crate) fn reply_ttl(
             Op::Getattr { .. } => locks.grant_getattr_ttl(now, &name),
             _ => locks.grant_ttl(now, &name),
         };
+        // A starved thread can apply the reply at any time, so its TTL does not bound it.
+        if body.request.caller.checked {
+            locks.require_invalidation(now, &name);
+        }
         last = Some((name, ttl));
         ttl
     };
@@ -101,32 +105,37 @@ pub(crate) fn reply_ttl(
         && body.request.caller.checked
         && AclKind::of(name.name()).is_some()
     {
-        engine.locks.cache_acl(now, &engine.locks.lock_of(*ino));
+        engine.locks.require_invalidation(now, &engine.locks.lock_of(*ino));
     }
     let is_cached = body.request.caller.checked;
     mutant!(ListingNotInvalidated => let is_cached = false);
     if let Op::Readdir { ino, .. } = body.request.op
         && is_cached
     {
-        engine.locks.cache_acl(now, &engine.locks.lock_of(ino));
+        engine.locks.require_invalidation(now, &engine.locks.lock_of(ino));
     }
-    let epochs = match result {
-        Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
+    let epochs = match (&body.request.op, result) {
+        (_, Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr))) => {
             engine.locks.epochs(attr.ino)
         }
+        (Op::Open { ino, .. }, Ok(_)) => engine.locks.epochs(*ino),
         _ => None,
     };
     let grant = epochs.map(|epochs| epochs.since).unwrap_or_default();
     let is_open = matches!(result, Ok(Reply::Opened(_)));
     let is_prompt = (epochs.is_some() || is_open) && !body.has_awaited_lock;
+
+    let (file_state, renamed) = (body.task.file_state(), body.task.renamed());
+    let has_parked = matches!(body.request.op, Op::Getattr { .. }) && engine.slots.has_suspended();
     ReplyTtl {
         names,
         attributes,
         invalidations,
         grant,
         is_prompt,
-        file_state: body.task.file_state(),
-        renamed: body.task.renamed(),
+        has_parked,
+        file_state,
+        renamed,
         is_listing_full,
     }
 }

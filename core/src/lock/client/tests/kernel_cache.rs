@@ -147,7 +147,7 @@ fn hung_invalidation_delays_release_only_until_ttl() {
 #[test]
 fn acl_invalidation_has_no_time_limit() {
     let (mut client, now) = settled_client();
-    client.cache_acl(now, &name());
+    client.require_invalidation(now, &name());
     let now = now.plus(10 * TTL);
     revoke(&mut client, now, 5, Mode::Null);
     assert_eq!(pass(&mut client, FOREVER), (FOREVER, None));

@@ -8,7 +8,7 @@
 //! * `writable` and `uncovered` are subsets of `cached`.
 //! * `uncovered_count` is the number of bits in all `uncovered` words.
 
-use crate::mount::coherence::records::{WORD, bit, inodes};
+use crate::mount::coherence::inode_bits::{WORD, bit, inodes};
 use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::{FIRST_VIEW_INO, Snapshot, View};

@@ -48,10 +48,10 @@ impl Process {
             panic!("no attributes");
         };
         self.apply(&self.last_reply(), &attr).await;
-        if let CachedInode { attr: Some(old), resizing_to: Some(size), .. } = *self.cached(pin)
-            && size > old.size
+        if let CachedInode { size: old_size, resizing_to: Some(size), .. } = *self.cached(pin)
+            && size > old_size
         {
-            attr.size = attr.size.min(old.size);
+            attr.size = attr.size.min(old_size);
         }
         Ok(attr)
     }
@@ -115,8 +115,8 @@ impl Process {
     }
 
     /// An open file's attributes.
-    pub async fn fstat(&self, file: &File) -> Result<()> {
-        self.getattr(&file.pin).await.map(drop)
+    pub async fn fstat(&self, file: &File) -> Result<Attr> {
+        self.getattr(&file.pin).await
     }
 
     /// Attributes.

@@ -28,7 +28,21 @@ impl Process {
         if user.uid == 0 || pin.ino == ROOT && mask == SEARCH {
             return Ok(());
         }
-        let attr = self.getattr(pin).await?;
+        self.check(&self.getattr(pin).await?, mask)
+    }
+
+    /// `inode_permission` for a file that is opened. It uses the inode's attributes, which are old
+    /// ones if the kernel has discarded the reply.
+    pub(super) async fn may_open(&self, pin: &Pin, mask: u8) -> Result {
+        if !self.kernel.0.borrow().behaviour.reads_pages {
+            return self.may(pin, mask).await;
+        }
+        let attr = self.inode_attributes(pin).await?;
+        if self.user().uid == 0 { Ok(()) } else { self.check(&attr, mask) }
+    }
+
+    fn check(&self, attr: &Attr, mask: u8) -> Result {
+        let user = self.user();
         let is_member = user.gid == attr.gid || user.groups.contains(&attr.gid);
         let shift = if user.uid == attr.uid { 6 } else { 3 * u32::from(is_member) };
         let is_granted = (attr.permissions >> shift) as u8 & mask == mask;

@@ -141,6 +141,20 @@ fn only_its_own_host_sees_the_size_in_the_middle_of_a_write() {
 }
 
 #[test]
+fn overwrite_sets_the_times_before_the_size() {
+    let sees = |outcome, host, span| {
+        let first = write((4, 5), known(Reply::Count(4)));
+        let overwrite = write_at(WriteAt::Offset(2), b"DATA", (6, 9), outcome);
+        let stat = lookup(host, span, found(4, 6));
+        is_linearizable(&[create(1, (2, 3), created()), first, overwrite, stat])
+    };
+    assert!(sees(known(Reply::Count(4)), 1, (7, 8)));
+    assert!(!sees(known(Reply::Count(4)), 2, (7, 8)));
+    assert!(!sees(known(Reply::Count(4)), 1, (10, 11)));
+    assert!(sees(Outcome::Unknown, 2, (10, 11)));
+}
+
+#[test]
 fn concurrent_operations_take_either_order() {
     for outcome in [found(0, 2), failed(OpError::NotFound)] {
         assert!(is_linearizable(&[create(1, (2, 9), created()), lookup(2, (4, 5), outcome)]));

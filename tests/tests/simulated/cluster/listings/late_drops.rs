@@ -8,7 +8,7 @@ use outrider_core::format::wire::message::Exclusions;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hosted::fuse::{Caching, Details};
-use outrider_hosted::mount::coherence::{Action, Outcome, PagePolicy, Tracked};
+use outrider_hosted::mount::coherence::{Action, Kernel, Outcome, PagePolicy, Tracked};
 use outrider_hosted::mount::continuity::Record;
 use std::assert_matches;
 use std::cell::RefCell;
@@ -50,7 +50,8 @@ impl Host {
     fn getattr(&self, id: u64, ino: Ino) -> (Tracked, bool) {
         let (caller, op) = (Caller::new(0, 0, 7), Op::Getattr { ino });
         let request = Request { caller, now: Time::default(), op, buffer: None };
-        let tracked = self.coherence.begin(RequestId(id), &request, Details::default());
+        let tracked =
+            self.coherence.begin(self.now(), (RequestId(id), &request), Details::default());
         (tracked, self.coherence.enqueue(self, RequestId(id), request).is_empty())
     }
 
