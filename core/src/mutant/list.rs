@@ -491,6 +491,8 @@ with_paged_read_mutants! {
     LostPageReadAgain,
     /// A page invalidation waits for a read that waits for the invalidation.
     InvalidationAwaitsBlockedRead,
+    /// It waits for a page read that an eviction has aborted, and that waits for the rejoin.
+    InvalidationAwaitsAbortedRead,
     /// The kernel keeps a renamed entry after the lock of its new directory was released.
     MovedNameKept,
     /// The same, after a rename between two names of one file.

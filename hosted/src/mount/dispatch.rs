@@ -299,7 +299,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                         freed = true;
                     }
                     Answer::Done { result: Err(OpError::Restarted), .. } => {
-                        self.free_read_buffer(id);
+                        self.abandon_transfer(id);
                         self.repeat(id);
                         freed = true;
                     }

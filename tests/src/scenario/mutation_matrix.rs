@@ -249,6 +249,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         AnyServer => Script(scripted::COPY_SERVED),
         MountWithoutDeviceCheck => Script(scripted::DEVICE_EXCHANGED),
         RunsNotVerified => Script(scripted::DEVICE_EXCHANGED_IN_COMMIT),
+        InvalidationAwaitsAbortedRead => Script(rejoin::page_faults::EVICTED),
         GraceEndsBeforeReplyApplied => Script(scripted::INVALIDATION_DURING_FAULT),
         OrphansBeforeRecovery | GrantInRecovery | FirstBatchOnly | EvictionWithoutWindow => {
             Script(scripted::LEADER_CRASHES)

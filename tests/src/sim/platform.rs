@@ -120,6 +120,8 @@ pub struct Platform {
     done: BTreeMap<u64, Result<OpOutput, OpError>>,
     /// The TTLs of those results.
     reply_ttl: BTreeMap<u64, ReplyTtl>,
+    /// The page reads that have started again. The front end takes them.
+    pub restarted_page_reads: Vec<u64>,
     /// Pending kernel cache invalidations.
     pub invalidations: VecDeque<Invalidation>,
     /// The kernel must drop its clean pages. The front end resets this.
@@ -198,6 +200,7 @@ impl Platform {
             running: BTreeMap::new(),
             done: BTreeMap::new(),
             reply_ttl: BTreeMap::new(),
+            restarted_page_reads: Vec::new(),
             invalidations: VecDeque::new(),
             has_stale_pages: false,
             is_reloaded: false,
@@ -442,6 +445,9 @@ impl Platform {
                 Answer::Done { result: Err(OpError::Restarted), .. } => {
                     let running = self.running.remove(&id).expect("it was just found");
                     self.note_call_ended(id, &running, &Err(OpError::Restarted));
+                    if matches!(running.call.op, Op::ReadPages { .. }) {
+                        self.restarted_page_reads.push(id);
+                    }
                     self.waiting.push_front((id, running.call));
                 }
                 Answer::Done { result, buffer, ttl } => {

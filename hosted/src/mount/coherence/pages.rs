@@ -28,6 +28,8 @@
 //! * The kernel locks a page while it reads it, and invalidation waits for that lock. So an
 //!   invalidation skips the reads that wait for it. When another read arrives, a new attempt
 //!   starts, and the first attempt to finish counts.
+//! * A page read is in [`Act::Reads`] only while it needs nothing but the device. One that leaves
+//!   the client without a result waits for its lock again, and a new attempt starts then too.
 
 use super::inode_bits::{WORD, inodes};
 use super::{Action, Work};
@@ -521,6 +523,19 @@ impl Pages {
         }
     }
 
+    /// The client has given a request back without a result. Returns the attempts that follow.
+    pub(super) fn abandon_transfer(&mut self, ino: Ino, id: RequestId) -> Vec<Action> {
+        mutant!(InvalidationAwaitsAbortedRead => return Vec::new());
+        let queue = &self.file(ino).queue;
+        let has_begun = queue.iter().any(|entry| entry.id == id && entry.act == Act::Reads);
+        if !has_begun {
+            return Vec::new();
+        }
+
+        let (_, retries) = self.restart_read(ino, id);
+        retries
+    }
+
     /// Counts the bytes of a request if it is a page read that reading through the page cache could
     /// save. A file with a writer cannot be read that way.
     pub(super) fn count_read(
@@ -598,17 +613,17 @@ impl Pages {
         if files.is_empty() { then } else { self.begin(files, ALL, Some(then)) }
     }
 
-    /// The client is gone: the `held` page reads, in ascending order, wait for their locks again,
-    /// and its invalidations no longer keep pages from being read.
+    /// The client is gone, so its invalidations no longer keep pages from being read. The `held`
+    /// requests, in ascending order, wait for the next client.
     pub(super) fn forget_client(&mut self, held: &[RequestId]) {
-        for file in self.files.values_mut() {
-            for entry in &mut file.queue {
-                let is_held = held.binary_search(&entry.id).is_ok();
-                if is_held && entry.act == Act::Reads {
-                    entry.act = Act::AwaitsLock { stores: file.storing > 0 };
-                }
-            }
-        }
+        // The rejoin would wait for the pages of such a read, which waits for the rejoin.
+        let entries = self.files.values().flat_map(|file| &file.queue);
+        let mut reads = entries.filter(|entry| entry.act == Act::Reads);
+        let is_any_held = reads.any(|read| held.binary_search(&read.id).is_ok());
+        assert!(
+            !is_any_held || mutant::is_any_active(),
+            "a read abandons its transfer before it is submitted again"
+        );
 
         for invalidation in self.invalidations.values_mut() {
             invalidation.then.take_if(|then| matches!(then, Action::Invalidated(_)));

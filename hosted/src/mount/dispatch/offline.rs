@@ -78,7 +78,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         pending.is_direct_read = false;
         self.coherence.set_paused(id, &pending.tracked, true);
         drop(all);
-        self.free_read_buffer(id);
+        self.abandon_transfer(id);
         Some((now.saturating_duration_since(since), is_page))
     }
 

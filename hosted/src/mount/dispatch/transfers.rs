@@ -144,6 +144,20 @@ impl<H: ClientHandle> Dispatcher<H> {
         }
     }
 
+    /// Undoes the transfers of a request that the client has given back without a result. It may
+    /// now wait for a long time, so it keeps neither a buffer nor an invalidation waiting.
+    pub(super) fn abandon_transfer(&self, id: RequestId) {
+        let retries = match locked(&self.pending).get(&id) {
+            Some(pending) => self.coherence.abandon_transfer(id, &pending.tracked),
+            None => Vec::new(),
+        };
+        for retry in retries {
+            self.defer(retry);
+        }
+
+        self.free_read_buffer(id);
+    }
+
     /// Frees the buffer of a read that has left the client, and is to be submitted again.
     pub(super) fn free_read_buffer(&self, id: RequestId) {
         let held = match locked(&self.pending).get_mut(&id).map(|pending| &mut pending.kind) {

@@ -121,6 +121,7 @@ impl FrontEnd {
             || platform.is_reloaded
             || self.delays_ended.get()
             || platform.has_begun_page_reads()
+            || !platform.restarted_page_reads.is_empty()
             || platform.mount.state() != self.state
             || !self.actions.borrow().is_empty()
             || self.in_flight.values().any(|request| request.is_due(kernel.now))
@@ -150,7 +151,12 @@ impl FrontEnd {
     fn collect_replies(&mut self, platform: &mut Platform, now: Instant) {
         self.forgets.retain(|call| platform.take(*call).is_none());
         let (begun, mut finished) = (platform.take_begun_page_reads(), Vec::new());
+        let restarted = std::mem::take(&mut platform.restarted_page_reads);
         for (id, request) in &mut self.in_flight {
+            if request.submitted.is_some_and(|call| restarted.contains(&call)) {
+                let retries = self.coherence.abandon_transfer(RequestId(*id), &request.tracked);
+                self.actions.borrow_mut().extend(retries);
+            }
             if request.submitted.is_some_and(|call| begun.contains(&call)) {
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
             }

@@ -1,8 +1,8 @@
 //! The tasks that have the kernel drop pages. [`Pages`](super::Pages) tells them which.
 
-use super::{ALL, InvalidationId};
+use super::{ALL, InvalidationId, Role};
 use crate::mount::coherence::kernel::waits::Backoff;
-use crate::mount::coherence::{Action, Coherence, Kernel};
+use crate::mount::coherence::{Action, Coherence, Kernel, Tracked};
 use crate::sync::locked;
 use outrider_core::client::op::RequestId;
 use outrider_core::format::Ino;
@@ -28,6 +28,14 @@ impl Coherence {
         if kernel.writes_back_copies() {
             self.await_write_backs(kernel, ino).await;
         }
+    }
+
+    /// Records that the client has given a request back, which will be submitted again. A page read
+    /// then keeps its pages locked without its cluster lock, so no invalidation may wait for them.
+    #[must_use]
+    pub fn abandon_transfer(&self, id: RequestId, tracked: &Tracked) -> Vec<Action> {
+        let Role::Queued(ino) = tracked.role else { return Vec::new() };
+        locked(&self.pages).abandon_transfer(ino, id)
     }
 
     /// Drops all pages of a file, including those that are being read.

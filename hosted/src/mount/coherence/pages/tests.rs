@@ -74,6 +74,26 @@ fn invalidation_skips_blocked_reads_and_completes_once() {
 }
 
 #[test]
+fn blocked_invalidation_skips_a_read_that_abandons_its_transfer() {
+    let pages = &mut Pages::new(PAGE_SIZE);
+    open(pages, 1, OpenAccess::Read);
+    read(pages, 1, 0);
+    pages.begin_transfer(FILE, RequestId(1));
+
+    pages.forget_client(&[]);
+    let id = attempted(&[pages.invalidate_all()]);
+    assert_eq!(pages.attempt(id).unwrap().ranges, [ALL], "the read may still get its reply");
+
+    assert_eq!(attempted(&pages.abandon_transfer(FILE, RequestId(1))), id);
+    let other_pages = CHUNK..ALL.end;
+    assert_eq!(pages.attempt(id).unwrap().ranges, [other_pages]);
+    assert_matches!(pages.finish_attempt(id, FILE), Some(Action::AllInvalidated));
+
+    pages.begin_transfer(FILE, RequestId(1));
+    assert!(pages.has(FILE), "the next client's read is recorded");
+}
+
+#[test]
 fn no_page_that_can_be_dirty_is_cached_while_a_write_bypasses_it() {
     let pages = &mut Pages::new(PAGE_SIZE);
     open(pages, 1, OpenAccess::Read);

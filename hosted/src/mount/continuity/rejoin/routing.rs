@@ -462,6 +462,7 @@ impl<'m> Rejoin<'m> {
         }
 
         // The evicted client cannot end while one of its reads waits for the buffer of a held one.
+        // The platform must also learn that the invalidation of pages cannot wait for this read.
         let may_hold_buffer = matches!(request.op, Op::Read { .. } | Op::ReadPages { .. });
         mutant!(RestartKeepsBuffer => let may_hold_buffer = false);
         if may_hold_buffer {
