@@ -213,7 +213,7 @@ fn write_waits_for_a_read_of_its_page_whatever_its_block() {
 #[test]
 fn dirty_pages_are_invalidated_for_a_reader_and_kept_in_an_outage() {
     let pages = &mut Pages::new(PAGE_SIZE);
-    assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::DropAndBypass);
+    assert_eq!(open(pages, 1, OpenAccess::ReadWrite), Caching::Bypass);
     read(pages, 1, 0);
     complete(pages, 1);
     pages.close(FILE, Handle(1));
