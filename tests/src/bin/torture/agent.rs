@@ -9,6 +9,7 @@
 mod backup;
 mod blocks;
 mod disk;
+mod growing;
 mod inodes;
 mod programs;
 mod resting;
@@ -54,6 +55,7 @@ fn execute(blocks: &mut Blocks, readers: &mut Readers, request: &Request) -> io:
         (Kind::Data | Kind::Mapping | Kind::Disk, _) => blocks.put(request).map(|()| Vec::new()),
         (Kind::Resting, Verb::Get | Verb::Follow) => readers.read(request),
         (Kind::Resting, _) => resting::put(request).map(|()| Vec::new()),
+        (Kind::Growing, _) => growing::execute(request),
         (Kind::Quota, Verb::Get) => Ok(Vec::new()),
         (Kind::Quota, _) => fill_quota(&name).map(|blocks| vec![blocks]),
         (Kind::Locked, Verb::Get) => Ok(words(&fs::read(name)?).collect()),
@@ -73,6 +75,7 @@ fn create(request: &Request) -> io::Result<()> {
             outrider(&["quota", "set", &name, "--bytes", &bytes])?;
         }
         Kind::Resting => resting::create(request)?,
+        Kind::Growing => growing::create(request)?,
         Kind::Locked => File::create_new(name)?.sync_all()?,
         _ => inodes::create(request)?,
     }

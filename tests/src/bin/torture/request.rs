@@ -8,6 +8,8 @@ pub(crate) const GARBAGE: u64 = u64::MAX;
 pub(crate) const QUOTA_BLOCKS: u64 = 4;
 /// The snapshot that a [`Verb::Backup`] reads.
 pub(crate) const BACKUP: &str = "backup";
+/// The `way` of a put that may truncate a [`Kind::Resting`].
+pub(crate) const TRUNCATING: u64 = 1;
 
 /// How an object stores its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,21 +42,29 @@ pub(crate) enum Kind {
     Sqlite,
     /// In the first block of a backdated file, which readers keep open. A put also makes `count`
     /// other changes to the file. One with a sync first restores the bytes that a fault has lost.
+    /// Only that and one with the way [`TRUNCATING`] truncate the file.
     Resting,
+    /// In the mode of a file that all hosts append to and map. A get opens it as another user.
+    Growing,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 17] = {
+    pub(crate) const ALL: [Kind; 18] = {
         use Kind::*;
         [
             Data, Mapping, Disk, Replaced, Offline, Name, Symlink, Size, Xattr, Acl, Owner, Mtime,
-            Quota, Locked, Fsx, Sqlite, Resting,
+            Quota, Locked, Fsx, Sqlite, Resting, Growing,
         ]
     };
 
     /// Whether a program of another project carries out its requests.
     pub(crate) fn is_program(self) -> bool {
         matches!(self, Kind::Fsx | Kind::Sqlite)
+    }
+
+    /// Whether all hosts follow its objects while they change.
+    pub(crate) fn is_followed(self) -> bool {
+        matches!(self, Kind::Resting | Kind::Growing)
     }
 
     /// The cells of a new object.
@@ -79,8 +89,14 @@ pub(crate) enum Verb {
     /// It concerns no object.
     Backup,
     /// Reads a [`Kind::Resting`] again and again, beside a put. Returns the numbers of reads, of
-    /// those that were paged, of zeros, and of other bytes that no put has written.
+    /// those that were paged, of zeros that a truncation can explain, of other zeros, and of other
+    /// bytes that no put has written.
+    ///
+    /// Appends to a [`Kind::Growing`], or maps it again and again. Returns the numbers of mappings,
+    /// of sizes below an earlier one, and of last bytes that were unreadable, zero or foreign.
     Follow,
+    /// Truncates a [`Kind::Growing`] to nothing, durably.
+    Empty,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,8 +151,10 @@ impl Request {
 
     pub(crate) fn parse(line: &str) -> Option<Request> {
         let [verb, object, way, first, count, value]: [u64; 6] = serde_json::from_str(line).ok()?;
-        let verbs =
-            [Verb::Create, Verb::Get, Verb::Put, Verb::PutAndSync, Verb::Backup, Verb::Follow];
+        let verbs = {
+            use Verb::*;
+            [Create, Get, Put, PutAndSync, Backup, Follow, Empty]
+        };
         let verb = *verbs.get(verb as usize)?;
         Some(Request { verb, object, way, first, count, value })
     }

@@ -290,7 +290,8 @@ impl<'a> Soak<'a> {
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;
         work.end();
-        work.require_paged_reads()
+        work.require_paged_reads()?;
+        work.require_mappings_and_opens()
     }
 
     fn say(&self, text: &str) {

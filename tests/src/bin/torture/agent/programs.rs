@@ -67,7 +67,7 @@ pub(super) fn sqlite(request: &Request) -> io::Result<Vec<u64>> {
             (0..request.count).map(|turn| transaction(request.value, turn)).collect()
         }
         Verb::Backup => unreachable!("a backup concerns no object"),
-        Verb::Follow => unreachable!("only resting files are followed"),
+        Verb::Follow | Verb::Empty => unreachable!("no database is followed or emptied"),
     };
     let mut sqlite = Command::new("sqlite3");
     sqlite.args(["-bail", "-init", "/dev/null", &request.name(), SETTINGS, &statements]);

@@ -2,10 +2,12 @@
 //!
 //! The first block is the cell. All later bytes are letters. No truncation reaches the first
 //! [`STABLE`] bytes, so a mapping of those gets neither SIGBUS nor the zeros beyond the end.
+//!
+//! No read is repeated after EINTR, so that such an error fails the request.
 
 use super::blocks::BLOCK;
 use super::{decode, encode};
-use crate::request::{Request, Verb};
+use crate::request::{Request, TRUNCATING, Verb};
 use outrider_tests::sim::rng::Rng;
 use rustix::mm::{MapFlags, ProtFlags};
 use std::fs::File;
@@ -17,9 +19,9 @@ use std::time::{Duration, Instant, SystemTime};
 use vm_memory::{FileOffset, MmapRegion, VolatileMemory};
 
 const STABLE: usize = 2 * BLOCK;
-/// A larger file is truncated by its next change.
+/// A larger file is truncated by its next change, or else stops growing.
 const SIZE_MAX: usize = 16 * BLOCK;
-/// How long a request follows a file. That outlasts the wait of a first change of size.
+/// How long a request follows a file. That outlasts two puts.
 const FOLLOW_TIME: Duration = Duration::from_millis(800);
 /// The time that a put leaves the readers to open the file.
 const HEAD_START: Duration = Duration::from_millis(30);
@@ -34,7 +36,7 @@ pub(super) fn create(request: &Request) -> io::Result<()> {
 }
 
 pub(super) fn put(request: &Request) -> io::Result<()> {
-    let Request { verb, object, count, value, .. } = *request;
+    let Request { verb, object, way, count, value, .. } = *request;
     let mut rng = Rng::new(value);
     let letters = [b'a' + (value % 26) as u8; STABLE];
 
@@ -51,8 +53,12 @@ pub(super) fn put(request: &Request) -> io::Result<()> {
         let size = file.metadata()?.len();
         let len = rng.one_of(&[99, STABLE as u64]);
         let len = rng.within(1..=len);
-        if size > SIZE_MAX as u64 || rng.one_in(5) {
+        let is_large = size > SIZE_MAX as u64;
+        if way == TRUNCATING && (is_large || rng.one_in(3)) {
             file.set_len(rng.within(STABLE as u64..=size))?;
+        } else if is_large {
+            let at = rng.within(BLOCK as u64..=size - len);
+            file.write_all_at(&letters[..len as usize], at)?;
         } else if rng.one_in(3) {
             let at = rng.within(BLOCK as u64..=size);
             file.write_all_at(&letters[..len as usize], at)?;
@@ -109,7 +115,7 @@ impl Reader {
         let mut is_paged = false;
         for _ in 0..4 {
             let before = read_requests()?;
-            file.read_exact_at(&mut [0], 0)?;
+            read_start(&file, &mut [0])?;
             is_paged |= read_requests()? == before;
         }
 
@@ -126,16 +132,22 @@ impl Reader {
         let mut block = [0; BLOCK];
         match self.mapping.as_ref().filter(|_| request.way % 2 == 1) {
             Some(mapping) => _ = mapping.as_volatile_slice().copy_to(&mut block),
-            None => self.file.read_exact_at(&mut block, 0)?,
+            None => read_start(&self.file, &mut block)?,
         }
         Ok(decode(request.object, 0, &block))
     }
 
     fn follow(&self) -> io::Result<Vec<u64>> {
-        let (mut reads, mut zeros, mut foreign) = (0, 0, 0);
+        let (mut reads, mut cut_zeros, mut zeros, mut foreign) = (0, 0, 0, 0);
+        // The bytes begin after the cell.
         let mut count = |bytes: &[u8]| {
-            for byte in bytes.iter().filter(|byte| !byte.is_ascii_lowercase()) {
-                *(if *byte == 0 { &mut zeros } else { &mut foreign }) += 1;
+            for (at, byte) in (BLOCK..).zip(bytes) {
+                match byte {
+                    b'a'..=b'z' => {}
+                    0 if at >= STABLE => cut_zeros += 1,
+                    0 => zeros += 1,
+                    _ => foreign += 1,
+                }
             }
         };
 
@@ -151,8 +163,14 @@ impl Reader {
             }
             thread::sleep(READ_INTERVAL);
         }
-        Ok(vec![reads, reads * u64::from(self.is_paged), zeros, foreign])
+        Ok(vec![reads, reads * u64::from(self.is_paged), cut_zeros, zeros, foreign])
     }
+}
+
+/// Reads the first bytes of a file with one call.
+fn read_start(file: &File, bytes: &mut [u8]) -> io::Result<()> {
+    let len = file.read_at(bytes, 0)?;
+    if len == bytes.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// The line of the mount's counters that counts READ requests.

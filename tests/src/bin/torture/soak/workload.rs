@@ -4,12 +4,13 @@
 //! # Invariants
 //!
 //! * An object has one request at a time, unless its file lock is the subject, or it is
-//!   [`resting`].
+//!   [`resting`] or [`growing`].
 //! * A get precedes each put, so that no loss is overwritten unseen.
 //! * A request that takes longer than `longest` fails the run, on any host. A lasting outage adds
 //!   its own length to that.
 //! * Each object of a program has a worker of its own, so that events meet the programs at work.
 
+mod growing;
 mod resting;
 
 use super::health::{self, Health, LASTING};
@@ -125,11 +126,11 @@ impl Workload {
     }
 
     /// Starts the workers, which together change at most `rate` objects a second. Those of
-    /// the programs and of the resting files come on top, with the same pauses.
+    /// the programs and of the followed files come on top, with the same pauses.
     pub(super) fn start(self: &Arc<Self>, rng: &Rng, rate: u32) {
         let workers = WORKERS_PER_HOST * self.agents.len();
         let pause = Duration::from_secs(2 * workers as u64) / rate;
-        self.start_resting(rng, pause);
+        self.start_rounds(rng, pause);
 
         let programs = self.programs.iter().copied().map(Some);
         for (worker, program) in std::iter::repeat_n(None, workers).chain(programs).enumerate() {
@@ -144,10 +145,37 @@ impl Workload {
                     let request = match program {
                         Some(object) => this.run_of(object, |[most, _]| rng.within(1..=most)),
                         None => {
-                            this.draw(&mut rng, |kind| !kind.is_program() && kind != Kind::Resting)
+                            this.draw(&mut rng, |kind| !kind.is_program() && !kind.is_followed())
                         }
                     };
                     if let Err(Failure(text)) = this.step(worker, request, &mut rng) {
+                        this.failure.get_or_init(|| text);
+                    }
+                }
+            });
+        }
+    }
+
+    /// Starts a worker for each file that all hosts follow.
+    fn start_rounds(self: &Arc<Self>, rng: &Rng, pause: Duration) {
+        let kind_of = |object| Request::new(Verb::Get, object, 0).kind();
+        for object in (0..OBJECTS).filter(|object| kind_of(*object).is_followed()) {
+            let this = Arc::clone(self);
+            let mut rng = rng.fork(&format!("followed {object}"));
+            thread::spawn(move || {
+                let mut intact_since = counts_of(&this.failing);
+                loop {
+                    thread::sleep(rng.span(Duration::ZERO, pause));
+                    let _gate = this.gate.read();
+                    if this.has_ended.load(SeqCst) || this.verdict().is_err() {
+                        return;
+                    }
+
+                    let round = match kind_of(object) {
+                        Kind::Resting => this.race(object, &mut intact_since, &mut rng),
+                        _ => this.grow(object, &mut rng),
+                    };
+                    if let Err(Failure(text)) = round {
                         this.failure.get_or_init(|| text);
                     }
                 }
@@ -352,6 +380,18 @@ impl Workload {
         *lock(&self.counts).entry(what.into()).or_default() += count;
     }
 
+    /// Fails with this text if something was never counted.
+    fn require_count(&self, what: &str, otherwise: &str) -> Result<(), Failure> {
+        match lock(&self.counts).get(what) {
+            Some(1..) => Ok(()),
+            _ => Err(Failure::new(otherwise)),
+        }
+    }
+
+    fn any_host(&self, rng: &mut Rng) -> usize {
+        rng.below(self.agents.len() as u64) as usize
+    }
+
     fn next_value(&self) -> u64 {
         self.last_value.fetch_add(1, SeqCst) + 1
     }
@@ -519,6 +559,14 @@ impl Workload {
         lock(&self.agents[host]).all.push(Arc::clone(&agent));
         Ok(agent)
     }
+}
+
+fn counts_of(epochs: &[Epoch]) -> Vec<u64> {
+    epochs.iter().map(Epoch::now).collect()
+}
+
+fn has_any_held(epochs: &[Epoch], since: &[u64]) -> bool {
+    epochs.iter().zip(since).any(|(epoch, then)| epoch.has_held_since(*then))
 }
 
 /// Whether a lack of space explains an error. SIGBUS ends an agent, and a disk has only one status.
