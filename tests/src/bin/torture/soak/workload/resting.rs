@@ -4,7 +4,7 @@
 //!
 //! * A file has one put at a time, so only a lost write can leave zeros in it.
 //! * A zero is excused if a host has been failing since the last synced put.
-//! * A read that overlaps a truncation may return zeros for the bytes that are cut off, as on ext4.
+//! * A read that overlaps a truncation may return zeros for the bytes that it removes, as on ext4.
 //!   Those are excused in a round that truncates, which half of the rounds do.
 //! * No other wrong byte is ever excused.
 
