@@ -130,9 +130,15 @@ def policy():
     with open(written.here, "ab"):
         assert not is_cached(written.read)
 
+    # A file with a recent mtime rests once it is opened again without a change.
     fresh = File("fresh")
-    os.utime(fresh.there)
-    assert not is_cached(fresh.read)
+    for _ in range(3):
+        fresh.overwrite()
+        os.utime(fresh.there)
+        with fresh.open() as reader:
+            assert not is_cached(lambda: fresh.check(reader))
+        await_release()
+    assert is_cached(fresh.read)
 
 
 def never_paged():
@@ -144,7 +150,8 @@ def always_paged():
     """With -o pagecache."""
     fresh = File("fresh")
     os.utime(fresh.there)
-    assert is_cached(fresh.read)
+    with fresh.open() as reader:
+        assert is_cached(lambda: fresh.check(reader))
 
 
 def closed():
@@ -180,7 +187,7 @@ def staged():
 
 
 def changed_by_descriptor():
-    """Calls that the kernel cannot repeat succeed after attributes that have had to wait."""
+    """Calls that the kernel cannot repeat succeed after the other host's append and chmod."""
     file = File("changed")
     with file.open_paged() as reader:
         file.append()
@@ -344,7 +351,7 @@ def frozen():
         # Reads that wait end with the freeze, and so does the append.
         outrider("freeze", "--timeout", "10s", HERE)
         appender.start()
-        # These reads meet the append before and after its wait for the readers.
+        # These reads meet the append before and after its grace period.
         for _ in range(5):
             time.sleep(0.2)
             read_uncached()
@@ -362,7 +369,8 @@ def reloaded():
 
     with held.open_paged() as reader, map_file(reader) as mapping:
         for _ in range(2):
-            assert all(is_cached(file.read) for file in files[1:])
+            # Small files are opened directly for a while after an append under a paged reader.
+            until("all are paged", lambda: all(is_cached(file.read) for file in files[1:]))
             await_release()
 
             # This takes the lock of all four.

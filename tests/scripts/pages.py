@@ -7,7 +7,6 @@ backdated files, which read-only opens read through the page cache.
 
 import ctypes
 import fcntl
-import math
 import mmap
 import os
 import platform
@@ -20,9 +19,9 @@ import traceback
 PAGE = mmap.PAGESIZE
 HOSTS = sys.argv[1:3]
 SECONDS = float(sys.argv[3])
-# How long the mount holds a reply, as for the first change of size under such a reader.
-REPLY_DELAY_MAX = 0.5
-ALSO_AT_REST = "copied followed forbidden grown mixed rewritten rotated sought trimmed".split()
+ALSO_AT_REST = """
+    copied followed forbidden grown mixed reported rewritten rotated sought trimmed withdrawn
+""".split()
 
 is_at_rest = False
 
@@ -46,7 +45,7 @@ def content(path):
 
 def rounds():
     """1, 2, ... for the duration of a race, and at least a few."""
-    end, count = time.monotonic() + SECONDS + REPLY_DELAY_MAX * is_at_rest, 0
+    end, count = time.monotonic() + SECONDS, 0
     while (began := time.monotonic()) < end or count < 3:
         count += 1
         yield count
@@ -212,6 +211,80 @@ def forbidden():
         assert os.access("forbidden", os.R_OK) == (mode == 0o644)
 
 
+def keep_changing(path, change):
+    """Repeats a change without a pause, so that Linux discards the attributes in most replies."""
+    fd = os.open(path, os.O_WRONLY)
+    for _ in rounds():
+        change(fd)
+
+
+LOCAL_CHANGES = [
+    lambda fd: os.pwrite(fd, b"x", 0),
+    lambda fd: os.posix_fallocate(fd, 0, 1),
+]
+
+
+def withdrawn():
+    """Permissions that another host has revoked are enforced beside local changes."""
+
+    def check(paths):
+        os.chdir(HOSTS[1])
+        os.setresuid(65534, 0, 0)
+        for number in rounds():
+            is_allowed = number % 2 == 0
+            os.chmod(paths[0], 0o644 if is_allowed else 0o600)
+            assert os.access("withdrawn", os.R_OK) == is_allowed, number
+
+    for change in LOCAL_CHANGES:
+        paths = make("withdrawn", b"x")
+        race((check, paths), (keep_changing, paths[1], change))
+
+
+def reported():
+    """A size that fstat has reported can be mapped and sent, beside appends and local changes."""
+    out, into = os.pipe()
+
+    def append(path):
+        fd = os.open(path, os.O_WRONLY | os.O_APPEND)
+        for _ in rounds():
+            os.write(fd, b"x" * 3001)
+            time.sleep(random.random() / 1000)
+
+    def check(fd):
+        for _ in rounds():
+            size = os.fstat(fd).st_size
+            with mmap.mmap(fd, size, prot=mmap.PROT_READ) as mapping:
+                assert mapping[size - 1] == ord("x"), size
+            assert os.sendfile(into, fd, size - 1, 1) == 1, size
+            assert os.read(out, 1) == b"x", size
+
+    for change in LOCAL_CHANGES:
+        paths = make("reported", b"x")
+        reader = os.open(paths[1], os.O_RDONLY)
+        appenders = [(append, path) for path in paths]
+        race((check, reader), (keep_changing, paths[1], change), *appenders)
+        os.close(reader)
+
+
+def emptied():
+    """After an open with O_TRUNC, the size includes what the other host has appended since."""
+    paths = make("emptied", b"x")
+
+    def append():
+        fd = os.open(paths[0], os.O_WRONLY | os.O_APPEND)
+        for _ in rounds():
+            os.write(fd, b"x")
+
+    def empty():
+        for _ in rounds():
+            fd = os.open(paths[1], os.O_WRONLY | os.O_TRUNC)
+            least = os.stat(paths[0]).st_size
+            assert os.fstat(fd).st_size >= least
+            os.close(fd)
+
+    race((append,), (empty,))
+
+
 def appended():
     """The parts of an AIO append stay in order, even if pages must be invalidated first."""
     for _ in rounds():
@@ -324,12 +397,11 @@ def flushed():
 def followed():
     """A reader that follows a file sees all appended data, and nothing else."""
     if is_at_rest:
-        follow_appends("followed-one", [0], may_end_early=False)
-    # While both hosts append, the kernel can discard the size that a paged read has asked for.
-    follow_appends("followed", [0, 1], may_end_early=is_at_rest)
+        follow_appends("followed-one", [0])
+    follow_appends("followed", [0, 1])
 
 
-def follow_appends(name, hosts, may_end_early):
+def follow_appends(name, hosts):
     paths = make(name, b"x")
     readers = [os.open(path, os.O_RDONLY) for path in 2 * paths]
     appended = memoryview(mmap.mmap(-1, 16)).cast("Q")
@@ -345,7 +417,7 @@ def follow_appends(name, hosts, may_end_early):
             least, more = 1 + sum(appended), os.read(fd, 1 << 20)
             seen += len(more)
             assert not more.strip(b"x"), (seen, len(more), more.count(0))
-            assert more or seen >= least or may_end_early, (name, seen, least)
+            assert more or seen >= least, (name, seen, least)
 
     race(*[(append, host) for host in hosts], *[(follow, fd) for fd in readers])
     assert all(content(path) == b"x" * (1 + sum(appended)) for path in paths)
@@ -353,32 +425,49 @@ def follow_appends(name, hosts, may_end_early):
 
 
 def reread(name, change, *others):
-    """While another host changes a file, a reader sees no byte that the file never held."""
+    """While another host changes a file, a reader sees no byte that the file never held.
+
+    As on ext4, only a read through the page cache that overlaps a truncation may return zeros.
+    """
     paths = make(name, b"x")
+    begun, ended = range(2)
+    truncations = memoryview(mmap.mmap(-1, 16)).cast("Q")
+
+    def truncate(call):
+        truncations[begun] += 1
+        result = call()
+        truncations[ended] += 1
+        return result
 
     def write():
         for _ in rounds():
-            change(paths[0], b"x" * random.randrange(random.choice([PAGE, 9 * PAGE, 99 * PAGE])))
-            time.sleep(random.random() / 500)
+            data = b"x" * random.randrange(random.choice([PAGE, 9 * PAGE, 99 * PAGE]))
+            change(paths[0], data, truncate)
+            time.sleep(random.random() / random.choice([50, 500]))
 
-    def read(fd, reopens):
+    def read(fd, reopens, may_be_paged):
         for _ in rounds():
+            before = truncations[ended]
             data = content(paths[1]) if reopens else os.pread(fd, 1 << 20, 0)
-            assert 0 not in data, (len(data), data.index(0), data.count(0))
+            is_excused = may_be_paged and truncations[begun] > before
+            assert 0 not in data or is_excused, (len(data), data.index(0), data.count(0))
             if random.random() < 0.5:
                 # This causes page reads at any time.
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     # They are opened before the first change, which ends the file's rest.
-    readers = [(read, os.open(paths[1], os.O_RDONLY), reopens) for reopens in [False, False, True]]
+    readers = [
+        (read, os.open(paths[1], os.O_RDONLY), reopens, is_at_rest or reopens)
+        for reopens in [False, False, True]
+    ]
     race((write,), *readers, *others)
 
 
 def rewritten():
     """The file is emptied and filled again."""
 
-    def change(path, data):
-        with open(path, "wb") as file:
+    def change(path, data, truncate):
+        with truncate(lambda: open(path, "wb")) as file:
             file.write(data)
 
     reread("rewritten", change)
@@ -387,10 +476,10 @@ def rewritten():
 def trimmed():
     """The file is truncated at a random offset, and grows again."""
 
-    def change(path, data):
+    def change(path, data, truncate):
         with open(path, "ab") as file:
             if random.random() < 0.2:
-                file.truncate(random.randint(0, file.tell()))
+                truncate(lambda: file.truncate(random.randint(0, file.tell())))
             else:
                 file.write(data[:999])
 
@@ -406,7 +495,10 @@ def rotated():
                 file.write(b"x" * 99)
                 time.sleep(random.random() / 500)
 
-    reread("rotated", lambda path, _: os.truncate(path, 0), (append,))
+    def change(path, _, truncate):
+        truncate(lambda: os.truncate(path, 0))
+
+    reread("rotated", change, (append,))
 
 
 def sought():
@@ -429,33 +521,16 @@ def sought():
 
 
 def attributes():
-    """stat shows the other host's last change, beside each kind of change on its own host.
-
-    Some kernels show a smaller, earlier size while a truncation or an allocation is in flight. The
-    mount holds its reply for such a call, unless that begins later or outlasts the delay.
-    """
-    # When the call in flight began, or else infinity; and the number of such calls so far.
-    resizes = memoryview(mmap.mmap(-1, 16)).cast("d")
-    resizes[0] = math.inf
+    """stat shows the other host's last change, beside each kind of change on its own host."""
 
     def look(name, paths):
         for size in rounds():
             os.truncate(paths[0], 2 * size)
             time.sleep(random.random() / 1000)
-            count = resizes[1]
-            began = resizes[0]
+            # The changes on this host leave odd sizes.
             seen = os.stat(paths[1]).st_size
-            is_unheld = resizes[1] != count or time.monotonic() - began >= REPLY_DELAY_MAX
-            is_right = seen % 2 or seen == 2 * size or seen < 2 * size and is_unheld
+            is_right = seen % 2 or seen == 2 * size
             assert is_right, f"beside {name}, stat shows {seen} after a truncation to {2 * size}"
-
-    def resizing(change):
-        def run(fd):
-            resizes[0] = time.monotonic()
-            resizes[1] += 1
-            change(fd)
-            resizes[0] = math.inf
-        return opened(run)
 
     def repeat(path, change):
         for _ in rounds():
@@ -469,12 +544,12 @@ def attributes():
         return run
 
     changes = {
-        "truncate": resizing(lambda fd: os.ftruncate(fd, 10**6 + 1)),
+        "truncate": opened(lambda fd: os.ftruncate(fd, 10**6 + 1)),
         "chmod": lambda path: os.chmod(path, 0o600),
         "chown": lambda path: os.chown(path, 1, 1),
         "utimes": os.utime,
         "write": opened(lambda fd: os.pwrite(fd, b"x", 10**6)),
-        "fallocate": resizing(lambda fd: os.posix_fallocate(fd, 10**6, 1)),
+        "fallocate": opened(lambda fd: os.posix_fallocate(fd, 10**6, 1)),
     }
     for name, change in changes.items():
         paths = make(name, b"")

@@ -1,7 +1,7 @@
 //! Coherence of the kernel's caches with the cluster locks.
 //!
-//! The kernel answers from its caches without a request, and fills them when a program's thread next
-//! runs. Another host can change a file as soon as this one has released the lock. This module
+//! The kernel answers from its caches without a request, and fills them when a program's thread
+//! next runs. Another host can change a file as soon as this one has released the lock. This module
 //! decides what each reply lets the kernel cache, and invalidates that before the lock leaves.
 //!
 //! # The promise
@@ -12,7 +12,8 @@
 //! * A permission check uses every `chmod` that had completed.
 //! * A name that another host has changed is not cached again by a late thread.
 //!
-//! No clock decides any of these. `docs/internals/mount/file-size.md` has the limits that Linux sets.
+//! No clock decides any of these. `docs/internals/mount/file-size.md` has the limits that Linux
+//! sets.
 //!
 //! # The parts
 //!
@@ -24,8 +25,8 @@
 //! | [`pages`] | file data | choose how a descriptor reads; order page reads and writes; drop pages |
 //!
 //! Names and attributes come in the same replies and have TTLs, so [`metadata`] records and revokes
-//! them together. [`kernel`] is the only way to the kernel. The module starts no thread and makes no
-//! system call otherwise, so the simulator runs it unchanged.
+//! them together. [`kernel`] is the only way to the kernel. The module starts no thread and makes
+//! no system call otherwise, so the simulator runs it unchanged.
 //!
 //! # The order
 //!
@@ -247,11 +248,12 @@ impl Coherence {
         &self,
         kernel: &impl Kernel,
         id: RequestId,
-        mut request: Request<Buffer>,
+        request: Request<Buffer>,
     ) -> Vec<Action> {
-        if !self.attributes.enqueue(id, &mut request) {
-            return vec![Action::Fail(id, OpError::Again)];
-        }
+        let mut request = match self.attributes.enqueue(id, request) {
+            Ok(request) => request,
+            Err(instead) => return instead,
+        };
 
         if let Op::Readdir { ino, handle, from, omit, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
@@ -296,7 +298,7 @@ impl Coherence {
     }
 
     /// Takes back a request that has not come back from [`enqueue`](Self::enqueue) yet, so that it
-    /// can be failed. Returns whether it did. A delayed GETATTR ends soon by itself.
+    /// can be failed. Returns whether it did. What waits for a sync ends soon by itself.
     pub fn withdraw(&self, id: RequestId, tracked: &Tracked) -> bool {
         self.attributes.abandon(id);
         matches!(tracked.role, Role::Queued(ino) if locked(&self.pages).withdraw(ino, id))

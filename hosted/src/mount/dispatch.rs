@@ -397,7 +397,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         let changed = Changed::of(&request.op);
         let details = match self.replies.get() {
             Some(replies) if inbox.is_none() => Details {
-                is_copy: copying.is_some(),
+                copies_to: copying.as_ref().map(|copying| copying.range.to.ino),
                 own_call: replies.own_call(request.caller.pid),
                 ..replies.details(id)
             },

@@ -249,7 +249,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         AnyServer => Script(scripted::COPY_SERVED),
         MountWithoutDeviceCheck => Script(scripted::DEVICE_EXCHANGED),
         RunsNotVerified => Script(scripted::DEVICE_EXCHANGED_IN_COMMIT),
-        InvalidationAwaitsAbortedRead => Script(rejoin::page_faults::EVICTED),
+        InvalidationAwaitsAbortedRead => Script(scripted::EVICTION_DURING_FAULT),
         GraceEndsBeforeReplyApplied => Script(scripted::INVALIDATION_DURING_FAULT),
         OrphansBeforeRecovery | GrantInRecovery | FirstBatchOnly | EvictionWithoutWindow => {
             Script(scripted::LEADER_CRASHES)
@@ -286,22 +286,21 @@ pub fn detector(mutant: Mutant) -> Detector {
         | OpenOvertakesDrop
         | MappedFileCountsAsClosed
         | OpeningFileCountsAsClosed => Script(scripted::REOPENED),
-        ReplyBeforeSync
-        | RaiseNotAwaited
-        | LookupChangesSize
-        | ListingChangesSize
-        | GraceListsNobody
-        | RunnableThreadPasses => Script(scripted::FOLLOWED),
-        EmptyingTrusted | ReadBeginsBeyondEnd => Script(scripted::RESIZED),
-        SyncWithoutInodeLock => Script(scripted::ALLOCATED),
+        ReplyBeforeSync | RaiseNotAwaited | LookupChangesSize | ListingChangesSize
+        | GraceListsNoThread | RunnableThreadPasses => Script(scripted::FOLLOWED),
         OpenTrustsKernel => Script(scripted::RESIZED_UNPRIVILEGED),
         LateNameForgotten | LateAttributesKept => Script(scripted::STARVED),
         LargeFileSharesLock | OpenFileSharesLock => Script(scripted::PAGES_SEPARATED),
         CrashForgetsReaders => Hosted("forgotten_reader_is_caught"),
         WaitingWriteBlocksReads => Hosted("read_behind_a_waiting_write_is_caught"),
         OvertakenReplyTrusted
+        | EmptyingTrusted
+        | ReadBeginsBeyondEnd
+        | SyncWithoutInodeLock
         | WriteOvertakesSync
+        | ReadsStarveSync
         | SyncAwaitsThaw
+        | DoubtOutlastsThaw
         | SyncAwaitsRefresh
         | OldTargetPushed
         | LateChangeNotAwaited

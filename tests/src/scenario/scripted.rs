@@ -93,7 +93,7 @@ pub const ALL: &[Script] = &[
     RENAME_ONTO_LINK,
     MAPPED_AND_WRITTEN,
     INVALIDATION_DURING_FAULT,
-    super::coherence::rejoin::page_faults::EVICTED,
+    EVICTION_DURING_FAULT,
     KERNEL_CACHES,
     STAT_BESIDE_RESIZE,
     FOLLOWED,
@@ -725,6 +725,12 @@ pub const CACHED_LISTING_REWOUND: Script =
 pub const INVALIDATION_DURING_FAULT: Script = Script {
     name: "an invalidation waits for a page fault",
     run: pages::invalidation_during_fault,
+};
+
+/// A mount rejoins wherever its eviction falls in a page read.
+pub const EVICTION_DURING_FAULT: Script = Script {
+    name: "a mount is evicted at each step of a page fault",
+    run: super::coherence::rejoin::page_faults::run,
 };
 
 /// A file is written while another host has its pages cached and reads more.

@@ -21,8 +21,8 @@
 //!   passed: a hung invalidation delays the lock, but not for ever.
 //! * A TTL starts when the calling thread applies the reply, so [a margin is
 //!   added](cache_lifetime).
-//! * A cached ACL or listing has no TTL, and a starved thread can start one at any time. So the lock
-//!   waits for a last invalidation, which takes a bounded time.
+//! * A cached ACL or listing has no TTL, and a starved thread can start one at any time. So the
+//!   lock waits for a last invalidation, which takes a bounded time.
 //! * Under a new lock only attributes are cached, and [`BRIEF`]ly. Under a contended lock nothing
 //!   is: a thread with such a reply often blocks next on a kernel lock whose holder waits for this
 //!   lock, and could then not prove that it has applied the reply. The exception is

@@ -33,8 +33,12 @@ macro_rules! with_paged_read_mutants {
             WriteOvertakesSync,
             /// A sync never takes the inode lock, so a loop of resizes starves it.
             SyncWithoutInodeLock,
+            /// A sync holds no direct read, so asynchronous ones starve it.
+            ReadsStarveSync,
             /// A sync waits for a resize that is parked.
             SyncAwaitsThaw,
+            /// The core refuses opens for a parked resize even after that has ended.
+            DoubtOutlastsThaw,
             /// A sync waits for its own call, which may wait for a page that waits for the sync.
             SyncAwaitsRefresh,
             /// A sync gives the kernel attributes from before a local change.
@@ -54,7 +58,7 @@ macro_rules! with_paged_read_mutants {
             /// The size rises while a thread may still clear the page behind the earlier size.
             LateClearingNotAwaited,
             /// A grace period waits for no thread.
-            GraceListsNobody,
+            GraceListsNoThread,
             /// It ends for a thread that has not run.
             RunnableThreadPasses,
             /// It never ends for a thread that only computes.

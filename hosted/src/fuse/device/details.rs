@@ -4,6 +4,7 @@ use super::{OwnCall, Replies};
 use crate::fuse::atime::Relatime;
 use crate::fuse::decode::ReplyFormat;
 use outrider_core::client::op::{Handle, RequestId};
+use outrider_core::format::Ino;
 
 /// Those parts of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -12,8 +13,8 @@ pub struct Details {
     pub is_ioctl: bool,
     /// The mount has made it itself, so the kernel gets no reply.
     pub is_internal: bool,
-    /// It is a step of a copy, whose reply follows the last step.
-    pub is_copy: bool,
+    /// It is a step of a copy to this file. The reply follows the last step.
+    pub copies_to: Option<Ino>,
     /// The mount's own call that has sent it.
     pub own_call: Option<OwnCall>,
     /// It reads, writes or opens with O_DIRECT.

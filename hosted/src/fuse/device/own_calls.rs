@@ -1,13 +1,14 @@
-//! The daemon's system calls on the files of its own mount, by which it sets their attributes in the
-//! kernel and reads them back. No notification can do either.
+//! The daemon's system calls on the files of its own mount, by which it sets their attributes in
+//! the kernel and reads them back. No notification can do either.
 //!
 //! The daemon needs the privileges of root to reach a file by its number.
 //!
 //! # Invariants
 //!
-//! * A call runs on a thread without the process's descriptors, so SIGKILL ends its wait for a reply.
-//! * That thread has dropped its copy of the mount when the call returns. So no idle thread keeps an
-//!   unmount from ending.
+//! * A call runs on a thread without the process's descriptors, so SIGKILL ends its wait for a
+//!   reply.
+//! * That thread has dropped its copy of the mount when the call returns. So no idle thread keeps
+//!   an unmount from ending.
 //! * The requests of such a call are recognised by their thread.
 
 use super::{Device, Replies};
@@ -108,8 +109,8 @@ impl Replies {
         self.visit(move |_, mount| mount.cached_attributes(ino))
     }
 
-    /// Makes the kernel ask for a file's attributes, `unless` it has these values. Returns those that
-    /// it has afterwards.
+    /// Makes the kernel ask for a file's attributes, `unless` it has these values. Returns those
+    /// that it has afterwards.
     #[must_use]
     pub fn refresh_attributes(&self, ino: Ino, unless: Option<Values>) -> Option<CachedAttributes> {
         self.visit(move |device, mount| {

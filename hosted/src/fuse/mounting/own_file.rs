@@ -80,10 +80,20 @@ impl OwnMount {
         let table = mounts()?;
         let topmost = |path| table.iter().rfind(|mount| mount.path == path);
         let ours = table.iter().filter(|mount| mount.device == device);
-        let mut visible = ours.filter(|mount| topmost(mount.path.as_path()) == Some(mount));
-        let path = visible.next().map(|mount| &mount.path);
-        *locked(&LAST_PATH) = path.cloned();
-        OwnMount::enter_at(path.ok_or(Errno::NOENT)?, device)
+        let visible = ours.filter(|mount| topmost(mount.path.as_path()) == Some(mount));
+
+        // A mount point may be unbindable, or a file, or below a directory that is covered.
+        let mut error = Errno::NOENT.into();
+        for mount in visible {
+            match OwnMount::enter_at(&mount.path, device) {
+                Ok(entered) => {
+                    *locked(&LAST_PATH) = Some(mount.path.clone());
+                    return Ok(entered);
+                }
+                Err(failure) => error = failure,
+            }
+        }
+        Err(error)
     }
 
     fn enter_at(path: &Path, device: &str) -> io::Result<OwnMount> {

@@ -6,10 +6,11 @@
 //! checks, faults and reads go on with the old values, and so ignore a `chmod`, get SIGBUS or end
 //! early.
 //!
-//! The mount therefore sets the kernel's attributes itself, by a [sync](mod@sync), and other replies
-//! only confirm them. Whether Linux discards such a reply makes no difference. A file is *in use*
-//! while it is open or being resized, or while a GETATTR that has waited for its lock has no reply.
-//! For other files, the [reply barrier](super::metadata) keeps notifications from overtaking a reply.
+//! The mount therefore sets the kernel's attributes itself, by a [sync](mod@sync), and other
+//! replies only confirm them. Whether Linux discards such a reply makes no difference. A file is
+//! *in use* while it is open or being resized, or while a GETATTR that has waited for its lock has
+//! no reply. For other files, the [reply barrier](super::metadata) keeps notifications from
+//! overtaking a reply.
 //!
 //! | module | knows |
 //! |---|---|
@@ -17,6 +18,7 @@
 //! | [`applied`] | what the kernel has, and which threads are yet to change that |
 //! | [`file`](mod@file) | the rules: what each reply waits for |
 //! | [`sync`](mod@sync) | how the kernel gets new attributes |
+//! | [`target`] | the state of a sync |
 //! | [`grace`] | how the size rises without showing zeros to a reader |
 //! | [`records`] | the attributes and ACLs that a revoke must invalidate, for all inodes |
 //!
@@ -56,13 +58,14 @@ mod grace;
 pub(super) mod records;
 mod request;
 mod sync;
+mod target;
 #[cfg(test)]
 mod tests;
 
 pub(super) use file::Obstacle;
 pub(super) use request::Call;
 
-/// The most files in `doubts`. A file leaves it at its last close, so few are ever there.
+/// At this size, `doubts` forgets the files that are not in use.
 const DOUBTS_MAX: usize = 4096;
 
 /// The place of an event in the order in which the mount has seen them.
@@ -86,6 +89,8 @@ struct Table {
     waiting: BTreeMap<RequestId, bool>,
     /// The mount's own GETATTRs that the client need not execute.
     answered: BTreeSet<RequestId>,
+    /// The direct reads that have arrived while a sync holds those, until they are enqueued.
+    reads_to_hold: BTreeSet<RequestId>,
     /// The files whose permissions the kernel may check by an old mode or owner.
     doubts: BTreeMap<Ino, KernelCheck>,
     /// Until then small files are opened directly, because a grace period has just cost much time.
@@ -186,10 +191,23 @@ impl Table {
     }
 
     fn doubt(&mut self, ino: Ino, check: KernelCheck) {
-        if self.doubts.len() == DOUBTS_MAX {
-            self.doubts.pop_first();
+        // The kernel asks again for a file that is not in use, so its doubt concerns only one call.
+        if self.doubts.len() >= DOUBTS_MAX {
+            self.doubts.retain(|ino, _| self.files.contains_key(ino));
         }
         self.doubts.insert(ino, check);
+    }
+
+    /// The doubt about a file. That of a parked resize ends when the kernel has applied its reply.
+    fn current_doubt(&mut self, ino: Ino) -> Option<KernelCheck> {
+        let check = *self.doubts.get(&ino)?;
+        let is_confirmed = |file: &File| file.applied.confirmed().is_some();
+        mutant!(DoubtOutlastsThaw => return Some(check));
+        if check == KernelCheck::Outdated && self.files.get(&ino).is_some_and(is_confirmed) {
+            self.doubts.remove(&ino);
+            return None;
+        }
+        Some(check)
     }
 }
 
@@ -202,13 +220,13 @@ impl Attributes {
     pub(super) fn begin(&self, id: RequestId, request: &Request<Buffer>, details: Details) -> Call {
         let table = &mut *locked(&self.table);
         let mut call = Call::new(id, request, details, table.tick());
-        if !details.is_copy {
+        if details.copies_to.is_none() {
             table.on_request(&call, &request.op);
         }
 
         match call.kind {
-            Kind::Write { ino, .. } | Kind::Truncation(ino) => {
-                let is_write = matches!(call.kind, Kind::Write { .. });
+            Kind::Write { ino, .. } | Kind::CopyStep(ino) | Kind::Truncation(ino) => {
+                let is_write = !matches!(call.kind, Kind::Truncation(_));
                 table.on_inode_locked(ino, is_write.then_some(call.thread));
                 table.pin(&mut call, ino);
                 table.file(ino).begin_change(&call);
@@ -217,6 +235,9 @@ impl Attributes {
             Kind::PageRead { ino, .. } if table.files.contains_key(&ino) => {
                 table.pin(&mut call, ino);
                 table.file(ino).padding.begin_page_read();
+            }
+            Kind::DirectRead(ino) if table.files.get(&ino).is_some_and(File::holds_reads) => {
+                table.reads_to_hold.insert(id);
             }
             Kind::Own(ino, own) => {
                 if own == OwnCall::Seek {
@@ -239,19 +260,35 @@ impl Attributes {
         call
     }
 
-    /// Takes a request after [`begin`](Self::begin). Returns whether the client must execute it.
-    pub(super) fn enqueue(&self, id: RequestId, request: &mut Request<Buffer>) -> bool {
+    /// Takes a request after [`begin`](Self::begin). Returns it if it goes on to the client now,
+    /// and otherwise what happens instead.
+    pub(super) fn enqueue(
+        &self,
+        id: RequestId,
+        mut request: Request<Buffer>,
+    ) -> Result<Request<Buffer>, Vec<Action>> {
         match request.op {
-            Op::Getattr { .. } => return !locked(&self.table).answered.remove(&id),
+            Op::Getattr { .. } if locked(&self.table).answered.remove(&id) => {
+                return Err(vec![Action::Fail(id, OpError::Again)]);
+            }
+            Op::Read { ino, .. } => {
+                let table = &mut *locked(&self.table);
+                if table.reads_to_hold.remove(&id)
+                    && let Some(file) = table.files.get_mut(&ino).filter(|file| file.holds_reads())
+                {
+                    file.held_reads.push((id, request));
+                    return Err(Vec::new());
+                }
+            }
             Op::Open { ino, .. } | Op::Setattr { ino, handle: None, .. } => {
-                mutant!(OpenTrustsKernel => return true);
-                if let Some(check) = locked(&self.table).doubts.get(&ino) {
-                    request.caller.check = *check;
+                mutant!(OpenTrustsKernel => return Ok(request));
+                if let Some(check) = locked(&self.table).current_doubt(ino) {
+                    request.caller.check = check;
                 }
             }
             _ => {}
         }
-        true
+        Ok(request)
     }
 
     /// Ends the wait of a GETATTR whose thread has been killed.
@@ -266,8 +303,8 @@ impl Attributes {
         }
     }
 
-    /// Records a reply if it may be written, and it must then follow at once. Otherwise returns what
-    /// it waits for, and adds the tasks that this needs to `actions`.
+    /// Records a reply if it may be written, and it must then follow at once. Otherwise returns
+    /// what it waits for, and adds the tasks that this needs to `actions`.
     pub(super) fn admit(
         &self,
         kernel: &impl Kernel,
@@ -365,7 +402,8 @@ impl Attributes {
         act(table.files.get_mut(&ino).expect("the file is in use"), tick)
     }
 
-    /// Records a new handle, before the reply. `call` is `None` if an earlier process has opened it.
+    /// Records a new handle, before the reply. `call` is `None` if an earlier process has opened
+    /// it.
     pub(super) fn open(&self, call: Option<&Call>, opened: Opened) {
         let Opened { ino, handle, known, is_paged, pages_end } = opened;
         if !is_changeable(ino) {

@@ -124,9 +124,9 @@ impl Coherence {
         }
     }
 
-    /// Waits until a delayed [reply](Self::reply) may be written, and may replace it. If this returns
-    /// an operation, that must be submitted under the same id instead, and its result passed to
-    /// [`delay`](Self::delay).
+    /// Waits until a delayed [reply](Self::reply) may be written, and may replace it. If this
+    /// returns an operation, that must be submitted under the same id instead, and its result
+    /// passed to [`delay`](Self::delay).
     pub async fn await_delay(
         &self,
         kernel: &impl Kernel,

@@ -70,16 +70,16 @@ pub trait Kernel {
     /// The attributes that the kernel has for a file. That sends no request for the file.
     async fn cached_attributes(&self, ino: Ino) -> Option<CachedAttributes>;
 
-    /// Makes the kernel send a GETATTR for a file and apply the reply, `unless` it has these values.
-    /// Returns the attributes that it has afterwards. Can wait for the file's pages.
+    /// Makes the kernel send a GETATTR for a file and apply the reply, `unless` it has these
+    /// values. Returns the attributes that it has afterwards. Can wait for the file's pages.
     async fn refresh_attributes(
         &self,
         ino: Ino,
         unless: Option<Values>,
     ) -> Option<CachedAttributes>;
 
-    /// Seeks to the end of a file. That takes its inode lock, and sends a GETATTR under that lock if
-    /// its attributes are invalid.
+    /// Seeks to the end of a file. That takes its inode lock, and sends a GETATTR under that lock
+    /// if its attributes are invalid.
     async fn seek_end(&self, ino: Ino);
 
     /// Whether a thread is known to have exited.

@@ -12,7 +12,8 @@
 //! * A thread that the mount cannot identify gets no TTL.
 //! * Invalidation follows the [reply barrier](barrier).
 //! * Every revoke ends with an invalidation without entries. It covers the replies that were or may
-//!   yet be applied too late for their records: their attributes, and their [late names](LateNames).
+//!   yet be applied too late for their records: their attributes, and their [late
+//!   names](LateNames).
 //! * Entries are expired, not dropped, so that mounts on or below them stay.
 //! * Entry invalidations of one lock run one after the other, and so do those of attributes. A
 //!   second one would find no records, and finish while the first still has some to invalidate.

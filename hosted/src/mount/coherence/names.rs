@@ -7,9 +7,10 @@
 //!
 //! # Invariants
 //!
-//! * A record stays until an invalidation that covers its directory takes it, or its TTL has expired.
-//! * `count` is the number of records. Above half of their limit entries get a short TTL, and at the
-//!   limit none.
+//! * A record stays until an invalidation that covers its directory takes it, or its TTL has
+//!   expired.
+//! * `count` is the number of records. Above half of their limit entries get a short TTL, and at
+//!   the limit none.
 //! * A renamed entry keeps its TTL. So its target is recorded, and no reply about either name gets
 //!   a TTL while the rename is in flight.
 
@@ -88,8 +89,8 @@ impl Names {
         *self.renaming.entry(to.clone()).or_default() += 1;
     }
 
-    /// A rename to this name has its reply. The TTL that the entry has brought along is not known, so
-    /// the last rename to end gives it the `last_expiry` of all.
+    /// A rename to this name has its reply. The TTL that the entry has brought along is not known,
+    /// so the last rename to end gives it the `last_expiry` of all.
     pub(super) fn end_rename(&mut self, to: &EntryKey, last_expiry: Instant) {
         if let Some(count @ 2..) = self.renaming.get_mut(to) {
             *count -= 1;

@@ -34,7 +34,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-pub mod page_faults;
+pub(in crate::scenario) mod page_faults;
 mod programs;
 
 const SERVER: HostId = HostId(0);

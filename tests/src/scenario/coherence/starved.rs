@@ -1,7 +1,7 @@
 //! A thread gets no processor between a reply and applying it, for longer than any lock waits.
 //!
-//! Meanwhile another host renames the file or changes its mode: at once, or when the reply's TTL has
-//! passed, and before or after the thread runs again.
+//! Meanwhile another host renames the file or changes its mode: at once, or when the reply's TTL
+//! has passed, and before or after the thread runs again.
 //!
 //! # Invariants
 //!

@@ -84,6 +84,14 @@ fn size_is_current_beside_each_kind_of_local_change() {
     run_cases(["cache", "cache"], &["attributes"]);
 }
 
+#[test]
+fn kernel_uses_current_attributes_beside_local_changes() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    run_cases(["cache", "cache"], &["reported", "withdrawn", "emptied"]);
+}
+
 /// A freeze keeps each change in flight. Only a truncation or an allocation may hide the new size.
 #[test]
 fn size_is_current_while_a_local_change_is_blocked() {

@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! * `expected` is what the kernel has once all replies are applied. It is `None` if that depends on
-//!   their order.
+//! * `expected` is what the kernel has once all replies are applied. It is `None` if that depends
+//!   on their order.
 //! * The values are *confirmed* only while no unapplied reply can change them.
 //! * The kernel's size is at most `size_max`, except during a truncation.
 

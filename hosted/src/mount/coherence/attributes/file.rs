@@ -16,18 +16,19 @@
 //! # Invariants
 //!
 //! * Only a sync changes the kernel's size by attributes, unless the mount cannot sync.
-//! * A resize waits for no sync, and a truncation for no page: the kernel holds write-back during it.
+//! * A resize waits for no sync, and a truncation for no page: the kernel holds write-back during
+//!   it.
 
 use super::applied::{Applied, Effect, Unapplied};
 use super::grace::{Grace, Padding};
 use super::request::{Call, Kind, Writing};
-use super::sync::{Ended, Outcome, Refresh, Sync};
+use super::target::{Change, Ended, Outcome, Refresh, Sync};
 use super::{Answer, Tick};
-use crate::fuse::{OwnCall, Values};
+use crate::fuse::{Buffer, OwnCall, Values};
 use crate::mount::coherence::Kernel;
 use crate::mount::coherence::metadata::proves_applied;
 use crate::mount::coherence::pages::PageSize;
-use outrider_core::client::op::{Attr, Handle, KernelCheck, Op, Reply, RequestId};
+use outrider_core::client::op::{Attr, Handle, KernelCheck, Op, Reply, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::mutant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,17 +56,6 @@ pub(super) enum Verdict {
     Wait(Obstacle),
 }
 
-/// A write or a resize without a reply.
-#[derive(Debug)]
-pub(super) struct Change {
-    pub(super) thread: u32,
-    pub(super) kind: Kind,
-    /// The end to which it raises the size, and when its result arrived.
-    pub(super) result: Option<(u64, Tick)>,
-    /// It waits for offline data.
-    pub(super) is_paused: bool,
-}
-
 /// A regular file in use.
 #[derive(Debug)]
 pub(super) struct File {
@@ -79,10 +69,14 @@ pub(super) struct File {
     pub(super) padding: Padding,
     /// The result of a request that arrived before this may be older than what the kernel has.
     pub(super) newest_sent: Tick,
+    /// When a reply last had an effect.
+    changed: Tick,
     /// When a sync last gave the kernel attributes.
     pub(super) pushed: Tick,
     pub(super) sync: Option<Sync>,
     pub(super) last_sync: Option<Ended>,
+    /// The direct reads that the sync keeps from the client.
+    pub(super) held_reads: Vec<(RequestId, Request<Buffer>)>,
     /// The calls of the mount's own threads, which can outlast their sync.
     pub(super) refresh: Option<Refresh>,
     pub(super) is_seeking: bool,
@@ -99,9 +93,11 @@ impl File {
             changes: BTreeMap::new(),
             padding: Padding::default(),
             newest_sent: tick,
+            changed: Tick(0),
             pushed: tick,
             sync: None,
             last_sync: None,
+            held_reads: Vec::new(),
             refresh: None,
             is_seeking: false,
         }
@@ -114,6 +110,10 @@ impl File {
 
     pub(super) fn is_paged(&self) -> bool {
         !self.paged.is_empty()
+    }
+
+    pub(super) fn holds_reads(&self) -> bool {
+        self.sync.as_ref().is_some_and(|sync| sync.holds_reads)
     }
 
     /// Records a handle. That of a `pager` reads through the page cache.
@@ -160,14 +160,16 @@ impl File {
 impl File {
     /// Records the effect of a reply that is about to be written.
     pub(super) fn apply(&mut self, tick: Tick, call: &Call, effect: Effect) {
-        // Another change has come between the truncation and the reply to its open.
-        let is_overtaken = effect == Effect::Empty && self.requests > 0;
+        // Another change may have come between the truncation and the reply to its open.
+        let is_overtaken =
+            effect == Effect::Empty && (call.arrived < self.changed || !self.changes.is_empty());
         let is_copy = matches!(call.kind, Kind::Write { how: Writing::Copy, .. });
         self.applied.add(call.thread, effect, is_copy);
         if is_overtaken {
             self.applied.add_doubtful(0);
         }
 
+        self.changed = tick;
         self.newest_sent = tick;
         if let Some(ended) = &mut self.last_sync {
             ended.is_current = false;
@@ -317,7 +319,7 @@ impl File {
         answer: &mut Answer<'_>,
         (attr, may_read): (Attr, bool),
     ) -> Verdict {
-        if may_read && call.awaits_read.is_none() && self.padding.delays_readers(kernel) {
+        if may_read && call.awaits_read.is_none() && self.padding.delays(kernel, call.thread) {
             return Verdict::Wait(Obstacle::Others);
         }
 
@@ -346,7 +348,7 @@ impl File {
         if self.confirms(tick, &attr) {
             return Verdict::Send;
         }
-        mutant!(ReplyBeforeSync => return self.send_unsynced(tick, call, &attr, KernelCheck::Current));
+        mutant!(ReplyBeforeSync => return Verdict::Send);
         if !kernel.may_call_own_files() {
             answer.ttl.is_prompt = false;
             return self.send_unsynced(tick, call, &attr, KernelCheck::Doubtful);
@@ -499,10 +501,10 @@ impl File {
             return Verdict::Wait(Obstacle::Others);
         }
         if is_misplaced && call.grace.is_none() {
-            return Verdict::Wait(Obstacle::Grace(Grace::draining(end)));
+            return Verdict::Wait(Obstacle::Grace(Grace::draining(end, call.thread)));
         }
         if self.needs_grace(call, end) {
-            return Verdict::Wait(Obstacle::Grace(Grace::for_write(end)));
+            return Verdict::Wait(Obstacle::Grace(Grace::for_write(end, call.thread)));
         }
 
         if let Some(sync) = self.sync.as_ref().filter(|sync| sync.holds_writes)

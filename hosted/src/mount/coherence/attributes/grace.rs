@@ -12,15 +12,16 @@
 //!   copies 100 bytes and 50 zeros
 //! ```
 //!
-//! The mount cannot know the readers, because a cached `read` or `splice` sends no request. But with
-//! the last page in hand, a thread neither sleeps nor loops before it reads the size. So after the
-//! pages are dropped, the mount lists the runnable threads of the host, and waits until each has
-//! slept or run.
+//! The mount cannot know the readers, because a cached `read` or `splice` sends no request. But
+//! with the last page in hand, a thread neither sleeps nor loops before it reads the size. So after
+//! the pages are dropped, the mount lists the runnable threads of the host, and waits until each
+//! has slept or run.
 //!
 //! # Invariants
 //!
 //! * While a reader may find or hold a page, [`Padding`] has an offset at or below its padding.
-//! * A reply raises the size past that offset only after a grace period that began after its result.
+//! * A reply raises the size past that offset only after a grace period that began after its
+//!   result.
 //! * A grace period ends only by evidence about each thread that may read the file.
 
 use super::{Call, Tick};
@@ -37,15 +38,15 @@ use std::time::Duration;
 /// thread of the host would hold the file up.
 const ALL_THREADS_FOR: Duration = Duration::from_millis(50);
 
-/// After a file's first grace period, smaller files than this are opened directly, for this multiple
-/// of its duration. So a program that appends to many files loses at most a twentieth of its time.
+/// After a file's first grace period, smaller files than this are opened directly, for this
+/// multiple of its duration. So a program that appends to many files loses at most a twentieth of
+/// its time.
 pub(super) const SMALL_FILE_BYTES: u64 = 16 << 20;
 const DIRECT_FACTOR: u32 = 20;
 
-/// After a write's grace period, new reads of the file wait for this multiple of its duration, and at
-/// most this long. So a follower does not load the last page again for each append.
+/// After a write's grace period, the new reads of other threads wait for this multiple of its
+/// duration. So a follower does not load the last page again for each append.
 const READERS_FACTOR: u32 = 4;
-const READERS_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The kind of a grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +54,8 @@ pub(in crate::mount::coherence) struct Grace {
     /// The size to which the reply raises the kernel's.
     size: u64,
     drops_pages: bool,
-    delays_readers: bool,
+    /// The thread whose write it precedes.
+    writer: Option<u32>,
     /// It lasts until the reads in progress have ended, and no longer request pages.
     drains_readers: bool,
 }
@@ -62,20 +64,20 @@ impl Grace {
     /// For a reply beside which the kernel may write no page back. The pages that it still has are
     /// current, and their padding stays zeros.
     pub(super) fn keeping(size: u64) -> Grace {
-        Grace { size, drops_pages: false, delays_readers: false, drains_readers: false }
+        Grace { size, drops_pages: false, writer: None, drains_readers: false }
     }
 
     pub(super) fn dropping(size: u64) -> Grace {
         Grace { drops_pages: true, ..Grace::keeping(size) }
     }
 
-    pub(super) fn for_write(size: u64) -> Grace {
-        Grace { delays_readers: true, ..Grace::dropping(size) }
+    pub(super) fn for_write(size: u64, writer: u32) -> Grace {
+        Grace { writer: Some(writer), ..Grace::dropping(size) }
     }
 
     /// For a misplaced append.
-    pub(super) fn draining(size: u64) -> Grace {
-        Grace { drains_readers: true, ..Grace::for_write(size) }
+    pub(super) fn draining(size: u64, writer: u32) -> Grace {
+        Grace { drains_readers: true, ..Grace::for_write(size, writer) }
     }
 }
 
@@ -92,7 +94,8 @@ pub(super) struct Padding {
     reads_in_flight: usize,
     reads: u64,
     has_had_grace: bool,
-    readers_wait_until: Option<Instant>,
+    /// The end of the delay of reads, and the writer that it is for.
+    readers_wait: Option<(Instant, u32)>,
 }
 
 impl Padding {
@@ -134,7 +137,7 @@ impl Padding {
     pub(super) fn forget(&mut self) {
         self.lowest = None;
         self.has_had_grace = false;
-        self.readers_wait_until = None;
+        self.readers_wait = None;
     }
 
     /// Whether the size may rise to this end only after a grace period, given when the last one for
@@ -149,7 +152,12 @@ impl Padding {
     }
 
     pub(super) fn delays_readers(&self, kernel: &impl Kernel) -> bool {
-        self.readers_wait_until.is_some_and(|until| kernel.now() < until)
+        self.readers_wait.is_some_and(|(until, _)| kernel.now() < until)
+    }
+
+    /// Whether a new read of this thread must wait. A writer that reads back gains nothing by that.
+    pub(super) fn delays(&self, kernel: &impl Kernel, thread: u32) -> bool {
+        self.delays_readers(kernel) && self.readers_wait.is_some_and(|(_, writer)| writer != thread)
     }
 }
 
@@ -204,9 +212,8 @@ impl Coherence {
             let padding = &mut file.padding;
             let uncovered = padding.graces.remove(&began).expect("only its task ends it");
             padding.lowest = uncovered.filter(|_| is_paged);
-            if grace.delays_readers {
-                let delay = READERS_DELAY_MAX.min(cost * READERS_FACTOR);
-                padding.readers_wait_until = Some(now.plus(delay));
+            if let Some(writer) = grace.writer {
+                padding.readers_wait = Some((now.plus(cost * READERS_FACTOR), writer));
             }
             !std::mem::replace(&mut padding.has_had_grace, is_paged)
         });
@@ -218,7 +225,7 @@ impl Coherence {
 
     /// Waits until no thread can have found a page before this call, and not yet read the size.
     async fn await_readers(&self, kernel: &impl Kernel, ino: Ino) {
-        mutant!(GraceListsNobody => return);
+        mutant!(GraceListsNoThread => return);
         let mut progress = Progress::of(kernel.runnable_threads().await);
         let mut backoff = Backoff::new();
         let mut filter_at = Some(kernel.now().plus(ALL_THREADS_FOR));
@@ -239,7 +246,8 @@ impl Coherence {
         }
     }
 
-    /// Waits until no page read of a file is in progress. Returns the count of those that have ended.
+    /// Waits until no page read of a file is in progress. Returns the count of those that have
+    /// ended.
     async fn await_page_reads(&self, kernel: &impl Kernel, ino: Ino) -> u64 {
         // A reader may have gone to sleep for a request that the mount has not read yet.
         kernel.drain_requests().await;

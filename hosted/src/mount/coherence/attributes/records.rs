@@ -93,8 +93,8 @@ impl Records {
         attributes.chain(acls).flat_map(|(word, bits)| inodes(*word, *bits)).collect()
     }
 
-    /// Removes and returns the inodes that an invalidation covers. The first invalidation of a revoke
-    /// covers attributes. The last, after which no reply follows, also covers ACLs.
+    /// Removes and returns the inodes that an invalidation covers. The first invalidation of a
+    /// revoke covers attributes. The last, after which no reply follows, also covers ACLs.
     pub(in crate::mount::coherence) fn take(
         &mut self,
         now: Instant,

@@ -8,9 +8,10 @@
 //! | a write, an allocation, a copy | raises its size to their end | yes |
 //! | an open that truncates | sets its size to 0, twice | the second time |
 //! | a page read that is short | lowers its size, unless it would discard attributes | no |
+//! | an asynchronous direct read | may discard the attributes that are on their way | no |
 //!
-//! A thread that has changed the size by attributes then clears the rest of the last page, and drops
-//! all pages. It does each of these steps when it next gets a processor.
+//! A thread that has changed the size by attributes then clears the rest of the last page, and
+//! drops all pages. It does each of these steps when it next gets a processor.
 
 use super::Tick;
 use crate::fuse::{Buffer, Details, OwnCall};
@@ -37,8 +38,11 @@ pub(super) enum Kind {
         at: u64,
         how: Writing,
     },
+    /// A read or a punch of a copy to this file. It raises no size, but prolongs the resize.
+    CopyStep(Ino),
     /// An open that truncates.
     Emptying(Ino),
+    DirectRead(Ino),
     PageRead {
         ino: Ino,
         handle: Handle,
@@ -83,9 +87,10 @@ impl Kind {
             Op::Open { ino, how } if how.truncate => Kind::Emptying(ino),
 
             Op::Clone(clone) => write(clone.ino, clone.to, Writing::Copy),
-            Op::Write { ino, at: WriteAt::Offset(at), .. } if details.is_copy => {
+            Op::Write { ino, at: WriteAt::Offset(at), .. } if details.copies_to.is_some() => {
                 write(ino, at, Writing::Copy)
             }
+            _ if let Some(target) = details.copies_to => Kind::CopyStep(target),
             Op::Write { ino, at: WriteAt::Offset(at), .. } => write(ino, at, Writing::Plain),
             Op::Write { ino, at: WriteAt::End, .. } => {
                 write(ino, details.append_at.unwrap_or(0), Writing::Append)
@@ -99,6 +104,7 @@ impl Kind {
                 | FallocateMode::ZeroKeepSize => Kind::None,
             },
 
+            Op::Read { ino, .. } => Kind::DirectRead(ino),
             Op::ReadPages { ino, handle, at, len, .. } => Kind::PageRead { ino, handle, at, len },
             _ => Kind::None,
         }
@@ -106,14 +112,21 @@ impl Kind {
 
     /// Whether its result must be judged before it is sent.
     pub(super) fn has_effect(self) -> bool {
-        !matches!(self, Kind::None | Kind::Emptying(_) | Kind::Close(..))
+        !matches!(
+            self,
+            Kind::None
+                | Kind::CopyStep(_)
+                | Kind::Emptying(_)
+                | Kind::DirectRead(_)
+                | Kind::Close(..)
+        )
     }
 
     /// Whether the kernel discards all attributes until its call ends.
     pub(super) fn is_resize(self) -> bool {
         match self {
             Kind::Write { how, .. } => matches!(how, Writing::Allocation(_) | Writing::Copy),
-            kind => matches!(kind, Kind::Truncation(_)),
+            kind => matches!(kind, Kind::Truncation(_) | Kind::CopyStep(_)),
         }
     }
 }

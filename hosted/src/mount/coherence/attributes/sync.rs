@@ -2,7 +2,8 @@
 //!
 //! No notification can set attributes. So a thread of the mount calls `statx` on the file, which is
 //! a *refresh*. Its GETATTR is answered with the *target*: attributes that were read after the
-//! waiting requests arrived. That *push* needs no cluster lock, so no other host can prolong a sync.
+//! waiting requests arrived. That *push* needs no cluster lock, so no other host can prolong a
+//! sync.
 //!
 //! ```text
 //!   .--> refresh: the kernel lacks the target --> GETATTR --> push, if nothing is in the way
@@ -14,10 +15,13 @@
 //!   '--- wait for late threads, or a grace period; take the inode lock
 //! ```
 //!
-//! The kernel discards a push that a write overtakes, so the replies to writes are held meanwhile. It
-//! also discards any push during a resize, and holding those would not help. Instead another thread
-//! of the mount *seeks* to the file's end, which takes the inode lock, and its GETATTR is held. The
-//! lock alone would not do, because its holder may be among the waiting requests.
+//! The kernel discards a push that a write overtakes, so the replies to writes are held meanwhile.
+//! It also discards any push during a resize, and holding those would not help. Instead another
+//! thread of the mount *seeks* to the file's end, which takes the inode lock, and its GETATTR is
+//! held. The lock alone would not do, because its holder may be among the waiting requests.
+//!
+//! On some kernels the end of an asynchronous read discards a push too. So once the sync seeks, new
+//! direct reads wait for it.
 //!
 //! A resize is *parked* if it waits for a thaw, a fence or offline data. No sync waits for that.
 //!
@@ -28,18 +32,19 @@
 //!   push has cleared the last page.
 //! * A refresh can wait for a page whose read waits for the sync. So the sync does not wait for its
 //!   return, but lets another thread read the attributes back.
-//! * While a sync waits for a program's thread, it holds no write and no page read.
+//! * While a sync waits for a program's thread, it holds no write and no read.
 
 use super::applied::Effect;
-use super::file::{Change, File, Verdict};
+use super::file::{File, Verdict};
 use super::grace::Grace;
-use super::request::{Call, Kind, Writing};
+use super::request::Call;
+use super::target::{Change, Ended, Outcome, Refresh, Sync, Target};
 use super::{Answer, Tick};
-use crate::fuse::{CachedAttributes, OwnCall, Values};
+use crate::fuse::{Buffer, CachedAttributes, OwnCall, Values};
 use crate::mount::coherence::kernel::waits::{Backoff, Progress, until};
 use crate::mount::coherence::{Action, Coherence, Kernel, Observed, Work};
 use crate::sync::locked;
-use outrider_core::client::op::{Attr, OpError, Reply, ReplyTtl};
+use outrider_core::client::op::{OpError, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::mutant;
 use std::time::Duration;
@@ -49,73 +54,6 @@ const RETURN_DELAY: Duration = Duration::from_millis(2);
 /// The rounds after which a sync takes the inode lock. A reply from before it can discard one push.
 const ROUNDS_WITHOUT_LOCK: u32 = 2;
 
-/// A sync in progress.
-#[derive(Debug)]
-pub(super) struct Sync {
-    pub(super) began: Tick,
-    target: Option<Target>,
-    pub(super) holds_writes: bool,
-    /// It waits for something that may wait for a page.
-    pub(super) is_blocked: bool,
-    /// The client could not read the attributes.
-    has_failed: bool,
-    /// What its last refresh has read back, once that has returned.
-    read_back: Option<Option<CachedAttributes>>,
-}
-
-/// The attributes that a sync gives the kernel.
-#[derive(Debug, Clone, Copy)]
-struct Target {
-    attr: Attr,
-    /// They were read after this.
-    read_after: Tick,
-    /// The client had parked requests then.
-    has_parked: bool,
-    /// The beginning of their last grace period.
-    grace: Option<Tick>,
-    was_pushed: bool,
-    /// The kernel's attributes may have changed since the refresh began.
-    is_disturbed: bool,
-}
-
-/// The end of a sync.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Ended {
-    pub(super) outcome: Outcome,
-    /// It serves the requests that have arrived up to this.
-    pub(super) read_after: Tick,
-    /// No reply has changed the kernel's attributes since.
-    pub(super) is_current: bool,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Outcome {
-    /// The kernel has these attributes.
-    Synced(Attr),
-    /// The file has these, but a parked resize keeps them from the kernel.
-    Parked(Attr),
-    /// The mount cannot reach the file.
-    Failed,
-}
-
-/// A refresh that has not returned.
-#[derive(Debug)]
-pub(super) struct Refresh {
-    /// Its sync, by the beginning.
-    sync: Tick,
-    /// The size that it has pushed.
-    pushed: Option<u64>,
-    /// The count of the file's page reads at its start, unless the kernel had pages then.
-    page_reads: Option<u64>,
-}
-
-impl Refresh {
-    /// Whether its thread may still clear cached data below this end.
-    pub(super) fn may_clear(&self, end: u64) -> bool {
-        self.pushed.is_some_and(|size| size < end)
-    }
-}
-
 /// What keeps a target from the kernel.
 #[derive(Debug)]
 enum Hindrance {
@@ -124,71 +62,6 @@ enum Hindrance {
     /// A write in progress would raise the size beyond the file's end afterwards.
     Write,
     Padding(u64),
-}
-
-impl Sync {
-    /// A sync, which may begin with the result of a request that has arrived at this tick.
-    pub(super) fn new(began: Tick, result: Option<(Attr, Tick)>) -> Sync {
-        Sync {
-            began,
-            target: result.map(|(attr, arrived)| Target::new(attr, arrived, false)),
-            holds_writes: false,
-            is_blocked: false,
-            has_failed: false,
-            read_back: None,
-        }
-    }
-
-    /// A reply with this effect is about to be written.
-    pub(super) fn on_effect(&mut self, effect: Effect) {
-        mutant!(OldTargetPushed => return);
-        self.target.take_if(|target| !effect.keeps(target.values()));
-    }
-
-    /// A reply with this effect has been applied, at an unknown time.
-    pub(super) fn on_applied(&mut self, effect: Effect) {
-        if self.target.is_some_and(|target| !effect.keeps(target.values())) {
-            self.disturb();
-        }
-    }
-
-    pub(super) fn disturb(&mut self) {
-        if let Some(target) = &mut self.target {
-            target.is_disturbed = true;
-        }
-    }
-}
-
-impl Target {
-    fn new(attr: Attr, read_after: Tick, has_parked: bool) -> Target {
-        Target { attr, read_after, has_parked, grace: None, was_pushed: false, is_disturbed: false }
-    }
-
-    fn values(&self) -> Values {
-        Values::from(&self.attr)
-    }
-
-    /// Whether these are its attributes. The kernel shows other owners than it has if the mount
-    /// point maps ids, so after a push the time of the last change stands for them.
-    fn is_shown_by(&self, cached: &CachedAttributes) -> bool {
-        let has_ctime = self.was_pushed && cached.ctime == self.attr.ctime;
-        let is_same = cached.values == self.values();
-        !self.is_disturbed && (is_same || has_ctime && cached.values.size == self.attr.size)
-    }
-
-    fn is_parked(&self, change: &Change) -> bool {
-        change.result.is_none() && (self.has_parked || change.is_paused)
-    }
-
-    /// Whether a write in progress ends beyond the file's end.
-    fn is_exceeded_by(&self, change: &Change) -> bool {
-        let size = self.attr.size;
-        let is_misplaced =
-            matches!(change.kind, Kind::Write { at, how: Writing::Append, .. } if size < at);
-        let is_truncated =
-            change.result.is_some_and(|(end, at)| size < end && at < self.read_after);
-        (is_misplaced || is_truncated) && !self.is_parked(change)
-    }
 }
 
 /// The steps of a sync that need the table's mutex.
@@ -303,12 +176,14 @@ impl File {
         true
     }
 
-    /// Prepares another round. Returns what it must wait for first.
-    fn prepare_round(&mut self) -> Option<Hindrance> {
+    /// Prepares the round after this one. Returns what it must wait for first.
+    fn prepare_round(&mut self, round: u32) -> Option<Hindrance> {
         let hindrance = self.hindrance();
         let has_unanswered = self.changes.values().any(|change| change.result.is_none());
         let sync = self.running_sync();
 
+        sync.holds_reads = hindrance.is_none() && round >= ROUNDS_WITHOUT_LOCK;
+        mutant!(ReadsStarveSync => sync.holds_reads = false);
         if let Some(Hindrance::Threads(_) | Hindrance::Write) = hindrance {
             sync.holds_writes = false;
             sync.is_blocked = true;
@@ -318,6 +193,11 @@ impl File {
             sync.target = None;
         }
         hindrance
+    }
+
+    /// The direct reads that no sync holds any longer.
+    fn take_released_reads(&mut self) -> Vec<(RequestId, Request<Buffer>)> {
+        if self.holds_reads() { Vec::new() } else { std::mem::take(&mut self.held_reads) }
     }
 }
 
@@ -333,12 +213,19 @@ impl Coherence {
         let mut backoff = Backoff::new();
         for round in 1.. {
             let cached = self.refresh(kernel, ino, perform).await;
-            if attributes.with_file(ino, |file, tick| file.conclude(tick, cached)) {
+            let (has_ended, hindrance, reads) = attributes.with_file(ino, |file, tick| {
+                let has_ended = file.conclude(tick, cached);
+                let hindrance = if has_ended { None } else { file.prepare_round(round) };
+                (has_ended, hindrance, file.take_released_reads())
+            });
+            kernel.wake();
+            for (id, read) in reads {
+                self.enqueue(kernel, id, read).into_iter().for_each(perform);
+            }
+            if has_ended {
                 break;
             }
 
-            let hindrance = attributes.with_file(ino, |file, _| file.prepare_round());
-            kernel.wake();
             if round >= ROUNDS_WITHOUT_LOCK || matches!(hindrance, Some(Hindrance::Write)) {
                 self.start_seek(kernel, ino, perform);
             }
@@ -360,7 +247,6 @@ impl Coherence {
             }
         }
 
-        kernel.wake();
         self.observe_unapplied(kernel, ino).await;
     }
 

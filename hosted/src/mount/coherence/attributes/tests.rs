@@ -167,6 +167,71 @@ fn misplaced_append_awaits_the_reads_in_progress() -> bool {
     append.get().is_none()
 }
 
+fn size_is_set_again_while_an_open_may_empty_the_file() -> bool {
+    let host = Host::new();
+    let how = OpenHow { truncate: true, ..OpenHow::new(OpenAccess::Write) };
+    host.file_size.set(0);
+    host.call(OTHER, Op::Open { ino: FILE, how }, Reply::Opened(Handle(3)));
+    host.append(0, 10);
+    host.run(LONG);
+
+    // The kernel has the right size at the first stat. Then the open sets it to 0 again.
+    for size in [10, 0] {
+        host.kernel_size.set(size);
+        host.stat(WRITER);
+        host.run(LONG);
+    }
+    host.kernel_size.get() == 10
+}
+
+fn read_awaits_a_writer_that_may_raise_the_size_beyond_the_end() -> bool {
+    let host = Host::new();
+    host.starve(WRITER);
+    host.append(100, 10);
+    host.run(LONG);
+    host.change_elsewhere(50);
+    let read = host.begin_read(READER);
+    host.run(LONG);
+
+    let has_waited = read.get().is_none();
+    host.compute(WRITER);
+    host.run(LONG);
+    has_waited && read.get() == Some(Ok(attr(50)))
+}
+
+fn sync_ends_beside_a_loop_of_resizes() -> bool {
+    let host = Host::new();
+    host.is_resizing.set(true);
+    host.change_elsewhere(110);
+    let stat = host.stat(OTHER);
+    host.run(LONG);
+    stat.get().is_some() && host.kernel_size.get() == 110
+}
+
+fn sync_ends_beside_asynchronous_reads() -> bool {
+    let host = Host::new();
+    host.is_reading.set(true);
+    host.change_elsewhere(110);
+    let stat = host.stat(OTHER);
+    host.run(LONG);
+    assert_eq!(host.unsubmitted_reads.get(), 0);
+    stat.get().is_some() && host.kernel_size.get() == 110
+}
+
+fn kernel_checks_opens_again_after_a_thaw() -> bool {
+    let host = Host::new();
+    host.change_elsewhere(100);
+    host.file_mode.set(0o600);
+    let truncation = host.park_truncation();
+    host.stat(OTHER);
+    host.run(LONG);
+
+    host.thaw(truncation);
+    let how = OpenHow::new(OpenAccess::Read);
+    host.call(WRITER, Op::Open { ino: FILE, how }, Reply::Opened(Handle(3)));
+    host.last_check.get() == KernelCheck::Current
+}
+
 fn reload_passes_on_no_uncovered_pages() -> bool {
     let host = closed_host();
     host.change_elsewhere(100);
@@ -197,6 +262,11 @@ fn rules_for_files_in_use_hold() {
     assert!(grace_ends_by_run_time_and_by_no_clock());
     assert!(grace_ends_beside_a_starved_stranger());
     assert!(misplaced_append_awaits_the_reads_in_progress());
+    assert!(size_is_set_again_while_an_open_may_empty_the_file());
+    assert!(read_awaits_a_writer_that_may_raise_the_size_beyond_the_end());
+    assert!(sync_ends_beside_a_loop_of_resizes());
+    assert!(sync_ends_beside_asynchronous_reads());
+    assert!(kernel_checks_opens_again_after_a_thaw());
     assert!(reload_passes_on_no_uncovered_pages());
 }
 
@@ -234,6 +304,31 @@ fn writer_needs_no_sync_for_its_own_stat() {
 }
 
 #[test]
+fn stat_does_not_wait_for_the_parked_read_of_a_copy() {
+    let host = Host::new();
+    host.change_elsewhere(110);
+    host.park_copy();
+    let stat = host.stat(OTHER);
+    host.run(LONG);
+    assert_eq!(stat.get(), Some(Ok(attr(110))));
+}
+
+#[test]
+fn grace_period_of_a_write_delays_only_the_reads_of_other_threads() {
+    let host = Host::new();
+    host.starve(OTHER);
+    let append = host.append(100, 10);
+    host.run(LONG);
+    assert!(append.get().is_some());
+
+    let (own, other) = (host.begin_read(WRITER), host.begin_read(READER));
+    host.run(Duration::from_millis(10));
+    assert_eq!((own.get(), other.get()), (Some(Ok(attr(110))), None));
+    host.run(LONG);
+    assert_eq!(other.get(), Some(Ok(attr(110))));
+}
+
+#[test]
 fn killed_thread_stops_waiting_for_a_sync() {
     let host = Host::new();
     host.starve(READER);
@@ -265,7 +360,7 @@ fn core_checks_an_open_after_a_new_mode_that_no_sync_has_set() {
     };
     assert_eq!(check_after(|_| {}), KernelCheck::Current);
     assert_eq!(check_after(|host| host.is_reachable.set(false)), KernelCheck::Doubtful);
-    assert_eq!(check_after(|host| host.park_truncation()), KernelCheck::Outdated);
+    assert_eq!(check_after(|host| _ = host.park_truncation()), KernelCheck::Outdated);
 }
 
 #[cfg(debug_assertions)]
@@ -273,7 +368,12 @@ fn core_checks_an_open_after_a_new_mode_that_no_sync_has_set() {
 fn broken_rules_for_files_in_use_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
 
-    let checks: [(Mutant, fn() -> bool); 13] = [
+    let checks: [(Mutant, fn() -> bool); 18] = [
+        (Mutant::ReadsStarveSync, sync_ends_beside_asynchronous_reads),
+        (Mutant::DoubtOutlastsThaw, kernel_checks_opens_again_after_a_thaw),
+        (Mutant::EmptyingTrusted, size_is_set_again_while_an_open_may_empty_the_file),
+        (Mutant::ReadBeginsBeyondEnd, read_awaits_a_writer_that_may_raise_the_size_beyond_the_end),
+        (Mutant::SyncWithoutInodeLock, sync_ends_beside_a_loop_of_resizes),
         (Mutant::OvertakenReplyTrusted, closed_file_gets_attributes_that_have_waited),
         (Mutant::WriteOvertakesSync, sync_holds_the_reply_to_a_write),
         (Mutant::SyncAwaitsThaw, only_a_paged_read_waits_for_a_parked_truncation),

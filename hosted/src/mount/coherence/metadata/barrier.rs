@@ -8,16 +8,17 @@
 //!   however old they are.
 //!
 //! So an invalidation first waits until each such thread has applied its reply, for at most the
-//! reply's TTL and [`REPLY_DELAY_MAX`]. A reply is *late* if there is no evidence within the latter.
-//! Its TTL may then outlast its records, so the end of each revoke deals with it. See "The reply
-//! barrier" in `docs/internals/mount/metadata-cache.md`.
+//! reply's TTL and [`REPLY_DELAY_MAX`]. A reply is *late* if there is no evidence within the
+//! latter. Its TTL may then outlast its records, so the end of each revoke deals with it. See "The
+//! reply barrier" in `docs/internals/mount/metadata-cache.md`.
 //!
 //! # Invariants
 //!
 //! * A thread has one synchronous request at a time, so one record for each thread is enough.
 //! * A record ends for one of these reasons only:
 //!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
-//!   2. [`Kernel::observe`](crate::mount::coherence::Kernel::observe) shows that the thread has left the call, or
+//!   2. [`Kernel::observe`](crate::mount::coherence::Kernel::observe) shows that the thread has
+//!   left the call, or
 //!      that it sleeps for something other than a request to this mount. That sleep must be
 //!      interruptible, except after a GETATTR, whose attributes the thread takes before any sleep.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since

@@ -31,8 +31,8 @@ pub(in crate::mount::coherence) enum Step {
 }
 
 impl Coherence {
-    /// Takes the result of a GETATTR, or that of its last `check`. Returns the step that must precede
-    /// the reply.
+    /// Takes the result of a GETATTR, or that of its last `check`. Returns the step that must
+    /// precede the reply.
     pub(in crate::mount::coherence) fn check_names(
         &self,
         thread: u32,

@@ -2,12 +2,12 @@
 //!
 //! A TTL starts when the thread applies its reply. A lock cannot wait for that without a limit, or
 //! any program could stop the other hosts. So an entry can become valid in the kernel after another
-//! host has changed it. Dropping it beforehand would prevent that, but would unmount what is mounted
-//! on a name that is still right.
+//! host has changed it. Dropping it beforehand would prevent that, but would unmount what is
+//! mounted on a name that is still right.
 //!
-//! Every path walk needs the directory's attributes first, and those were invalidated with the lock.
-//! So the mount *checks* a late name when it gets that GETATTR, by a lookup of its own. Only a wrong
-//! name is dropped, and the late thread then renews an entry that no walk finds.
+//! Every path walk needs the directory's attributes first, and those were invalidated with the
+//! lock. So the mount *checks* a late name when it gets that GETATTR, by a lookup of its own. Only
+//! a wrong name is dropped, and the late thread then renews an entry that no walk finds.
 //!
 //! See "Late threads" in `docs/internals/mount/metadata-cache.md`.
 //!
@@ -67,7 +67,8 @@ pub(in crate::mount::coherence) struct LateNames {
 
 impl LateNames {
     /// The lock of these directories leaves, with the invalidation of this number. Records their
-    /// late `names`. Returns those to expire, each with a mark for [`end_expiry`](Self::end_expiry).
+    /// late `names`. Returns those to expire, each with a mark for
+    /// [`end_expiry`](Self::end_expiry).
     pub(in crate::mount::coherence) fn release(
         &mut self,
         number: u64,

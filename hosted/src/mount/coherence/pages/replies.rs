@@ -1,4 +1,5 @@
-//! The effects of replies on the pages that the kernel caches, and on the handles that can use them.
+//! The effects of replies on the pages that the kernel caches, and on the handles that can use
+//! them.
 
 use super::{PagePolicy, Role};
 use crate::fuse::{Caching, Values};

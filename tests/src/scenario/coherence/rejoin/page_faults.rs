@@ -21,7 +21,6 @@ use crate::model::kernel::{Failure, Pid};
 use crate::scenario::coherence::calls::word;
 use crate::scenario::coherence::files::Files;
 use crate::scenario::coherence::hosts::{Boot, Hosts, Thread};
-use crate::scenario::scripted::Script;
 use crate::sim::cluster::{require, state};
 use crate::sim::platform::Platform;
 use crate::sim::platform::resources::Resources;
@@ -36,9 +35,6 @@ use outrider_hosted::mount::rejoin::RejoinPolicy;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-
-/// The script.
-pub const EVICTED: Script = Script { name: "a mount is evicted at each step of a page fault", run };
 
 const SEED: u64 = 0;
 /// The pages of the file. Each has a thread that faults on it.
@@ -75,7 +71,8 @@ impl Progress {
     }
 }
 
-fn run() -> Result<(), Violation> {
+/// Makes a run for each step.
+pub(in crate::scenario) fn run() -> Result<(), Violation> {
     for turns in 0.. {
         let at_step = |violation: Violation| Violation {
             what: format!("after a pause at turn {turns}: {}", violation.what),

@@ -61,6 +61,10 @@ pub(super) struct Host {
 
     pub(super) kernel_size: Cell<u64>,
     kernel_mode: Cell<u16>,
+    /// It discards all attributes, until another call takes the inode lock.
+    pub(super) is_resizing: Cell<bool>,
+    /// A program submits asynchronous reads, each of whose ends discards attributes.
+    pub(super) is_reading: Cell<bool>,
     pub(super) is_reachable: Cell<bool>,
     /// The thread of a refresh stalls before it applies its reply, or waits for a page after that.
     pub(super) is_refresh_stalled: Cell<bool>,
@@ -68,6 +72,8 @@ pub(super) struct Host {
 
     pub(super) listings: Cell<u32>,
     pub(super) refreshes: Cell<u32>,
+    /// The direct reads that the client has not got.
+    pub(super) unsubmitted_reads: Cell<u32>,
     /// What the client was told of the kernel's check of the last request.
     pub(super) last_check: Cell<KernelCheck>,
 }
@@ -150,7 +156,12 @@ impl Kernel for Host {
             let result = self.end(request, self.current()).await;
 
             until(|| !self.is_refresh_stalled.get()).await;
-            if let (Ok(Reply::Attr(attr)), false) = (result, self.has_parked.get()) {
+            let is_overtaken = self.is_reading.get() && self.read_directly();
+            if let Ok(Reply::Attr(attr)) = result
+                && !is_overtaken
+                && !self.has_parked.get()
+                && !self.is_resizing.get()
+            {
                 self.kernel_size.set(attr.size);
                 self.kernel_mode.set(attr.permissions);
                 until(|| !self.is_page_locked.get()).await;
@@ -159,7 +170,9 @@ impl Kernel for Host {
         self.cached_attributes(ino).await
     }
 
-    async fn seek_end(&self, _: Ino) {}
+    async fn seek_end(&self, _: Ino) {
+        self.is_resizing.set(false);
+    }
 
     fn has_exited(&self, _: u32) -> bool {
         false
@@ -229,11 +242,14 @@ impl Host {
             has_parked: Cell::new(false),
             kernel_size: Cell::new(100),
             kernel_mode: Cell::new(0o644),
+            is_resizing: Cell::new(false),
+            is_reading: Cell::new(false),
             is_reachable: Cell::new(true),
             is_refresh_stalled: Cell::new(false),
             is_page_locked: Cell::new(false),
             listings: Cell::new(0),
             refreshes: Cell::new(0),
+            unsubmitted_reads: Cell::new(0),
             last_check: Cell::new(KernelCheck::Current),
         });
 
@@ -267,6 +283,9 @@ impl Host {
             Action::Run(task) => self.spawn(async |host| {
                 host.coherence.run(&*host, task, |next| host.perform(next)).await;
             }),
+            Action::Submit(_, Request { op: Op::Read { .. }, .. }) => {
+                self.unsubmitted_reads.update(|count| count - 1);
+            }
             Action::Submit(_, request) => self.last_check.set(request.caller.check),
             _ => {}
         }
@@ -376,6 +395,23 @@ impl Host {
         self.start(thread, PAGE_READ, Reply::Count(count))
     }
 
+    /// Begins a direct read. Returns whether the client has got it.
+    fn read_directly(&self) -> bool {
+        self.begin_direct_read(FILE, Details::default());
+        self.unsubmitted_reads.get() == 0
+    }
+
+    fn begin_direct_read(&self, ino: Ino, details: Details) {
+        self.unsubmitted_reads.update(|count| count + 1);
+        self.begin(WRITER, Op::Read { ino, handle: Handle(2), at: 0, len: 10 }, details);
+    }
+
+    /// Begins a copy to the file, whose read waits for a fence.
+    pub(super) fn park_copy(&self) {
+        self.begin_direct_read(Ino(3000), Details { copies_to: Some(FILE), ..Details::default() });
+        self.has_parked.set(true);
+    }
+
     pub(super) fn write(&self, at: u64, len: u32) -> Written {
         self.start(WRITER, write_op(WriteAt::Offset(at), len), Reply::Count(len))
     }
@@ -388,10 +424,18 @@ impl Host {
     }
 
     /// Begins a truncation that waits for a thaw. The kernel discards all attributes meanwhile.
-    pub(super) fn park_truncation(&self) {
+    pub(super) fn park_truncation(&self) -> Begun {
         let set = SetAttr { size: Some(10), ..SetAttr::default() };
-        self.begin(WRITER, Op::Setattr { ino: FILE, handle: None, set }, Details::default());
         self.has_parked.set(true);
+        self.begin(WRITER, Op::Setattr { ino: FILE, handle: None, set }, Details::default())
+    }
+
+    /// Lets that truncation end.
+    pub(super) fn thaw(&self, truncation: Begun) {
+        self.has_parked.set(false);
+        self.file_size.set(10);
+        self.spawn(async |host| _ = host.end(truncation, host.current()).await);
+        self.run(10 * TICK);
     }
 
     /// Lets the file's lock leave, and gives the file this size.
