@@ -38,7 +38,7 @@ pub struct Delay {
 enum Wait {
     /// Only the actions precede it.
     Nothing,
-    Names(Box<Step>),
+    Names(Step),
     /// This drop of pages, if there is one, and then the rules for a file in use.
     File(Option<InvalidationId>),
     /// A sync of this file. Then this page read is submitted instead.
@@ -65,7 +65,7 @@ impl Coherence {
         if let Subject::Getattr(_) = tracked.subject {
             let check = &mut tracked.name_check;
             match self.check_names(tracked.thread, check, &mut answer, &mut actions) {
-                Some(step) => return Some(Delay { actions, wait: Wait::Names(Box::new(step)) }),
+                Some(step) => return Some(Delay { actions, wait: Wait::Names(step) }),
                 None if !actions.is_empty() => return Some(Delay { actions, wait: Wait::Nothing }),
                 None => {}
             }
@@ -140,8 +140,8 @@ impl Coherence {
 
         match delay.wait {
             Wait::Nothing => {}
-            Wait::Names(step) => match *step {
-                Step::Look(lookup) => return Some(lookup),
+            Wait::Names(step) => match step {
+                Step::Look(lookup) => return Some(*lookup),
                 Step::AwaitDrops(dir) => {
                     self.await_name_drops(kernel, (dir, tracked.thread), &mut answer).await;
                 }

@@ -284,7 +284,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     },
     MountOption {
         forms: &["pagecache", "nopagecache"],
-        default: "for files that have not changed in the last 3 s, snapshots and programs",
+        default: "for files that are not being changed, snapshots and programs",
         help: "Whether the page cache serves read(2) for all read-only opens, or for none. \
                With pagecache, a file that is still being written is read through it too, and \
                its appends then wait for its readers. With nopagecache, every read is a request \

@@ -44,7 +44,7 @@ use crate::fuse::{Buffer, CachedAttributes, OwnCall, Values};
 use crate::mount::coherence::kernel::waits::{Backoff, Progress, until};
 use crate::mount::coherence::{Action, Coherence, Kernel, Observed, Work};
 use crate::sync::locked;
-use outrider_core::client::op::{OpError, Reply, ReplyTtl, Request, RequestId};
+use outrider_core::client::op::{OpError, Reply, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::mutant;
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl File {
         answer: &mut Answer<'_>,
     ) -> Verdict {
         let result = std::mem::replace(answer.result, Err(OpError::Again));
-        let ttl = std::mem::replace(answer.ttl, ReplyTtl::default());
+        let ttl = std::mem::take(answer.ttl);
         let Some(sync) = &mut self.sync else { return Verdict::Send };
         match result {
             Ok(Reply::Attr(attr)) if self.newest_sent < call.arrived => {

@@ -18,9 +18,9 @@
 //! * A record ends for one of these reasons only:
 //!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
 //!   2. [`Kernel::observe`](crate::mount::coherence::Kernel::observe) shows that the thread has
-//!   left the call, or
-//!      that it sleeps for something other than a request to this mount. That sleep must be
-//!      interruptible, except after a GETATTR, whose attributes the thread takes before any sleep.
+//!      left the call, or that it sleeps for something other than a request to this mount. That
+//!      sleep must be interruptible, except after a GETATTR, whose attributes the thread takes
+//!      before any sleep.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since
 //!      the lock was granted.
 //! * A late reply stays known for a whole TTL after that.

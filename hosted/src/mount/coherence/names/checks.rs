@@ -25,7 +25,7 @@ pub(in crate::mount::coherence) struct Check {
 #[derive(Debug)]
 pub(in crate::mount::coherence) enum Step {
     /// This lookup is submitted instead.
-    Look(Op),
+    Look(Box<Op>),
     /// It waits until the wrong names of this directory are dropped.
     AwaitDrops(Ino),
 }
@@ -54,7 +54,7 @@ impl Coherence {
             if let Some(name) = late.next_unchecked(dir.ino, &checked) {
                 let parsed = NameBuf::parse(&name).expect("only valid names are recorded");
                 *check = Some(Box::new(Check { dir, name }));
-                return Some(Step::Look(Op::Lookup { dir: dir.ino, name: parsed }));
+                return Some(Step::Look(Box::new(Op::Lookup { dir: dir.ino, name: parsed })));
             }
             if late.holds(dir.ino, thread) {
                 return Some(Step::AwaitDrops(dir.ino));
