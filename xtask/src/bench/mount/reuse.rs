@@ -10,6 +10,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 /// The group that needs `--packages`.
 pub(super) const PACKAGES: &str = "reused packages";
@@ -19,6 +20,7 @@ const ROWS: u64 = 2000;
 const ROW_BYTES: usize = 8192;
 /// The size of each other read and write.
 const CALL_BYTES: usize = 128 << 10;
+const AGE: Duration = Duration::from_hours(1);
 
 /// Files of one size.
 pub(super) struct Files {
@@ -42,6 +44,7 @@ impl Files {
         format!("{}/{number}", number % self.directories)
     }
 
+    /// Writes them, with the time of files that have long been at rest.
     pub(super) fn write(&self, worker: &mut Worker) -> Result<u64> {
         let (dir, mut data) = (&worker.place.dir, vec![0; CALL_BYTES]);
         worker.rng.fill(&mut data);
@@ -53,6 +56,7 @@ impl Files {
             for at in (0..self.bytes).step_by(CALL_BYTES) {
                 file.write_all(&data[..CALL_BYTES.min(self.bytes - at)]).map_err(errno)?;
             }
+            file.set_modified(SystemTime::now() - AGE).map_err(errno)?;
         }
         sh(worker, "sync .; sync -f .")
     }
