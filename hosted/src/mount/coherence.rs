@@ -19,13 +19,13 @@
 //!
 //! | part | the kernel caches | the part may |
 //! |---|---|---|
-//! | [`names`] | directory entries | expire and drop entries; hold a directory's GETATTR for a lookup |
-//! | [`attributes`] | sizes, modes, owners and ACLs | hold or replace a reply about a file in use; have its pages dropped |
-//! | [`listings`] | the contents of directories | drop a listing; hold a directory's open or GETATTR for that |
-//! | [`pages`] | file data | choose how a descriptor reads; order page reads and writes; drop pages |
+//! | `names` | directory entries | expire and drop entries; hold a directory's GETATTR for a lookup |
+//! | `attributes` | sizes, modes, owners and ACLs | hold or replace a reply about a file in use; have its pages dropped |
+//! | `listings` | the contents of directories | drop a listing; hold a directory's open or GETATTR for that |
+//! | `pages` | file data | choose how a descriptor reads; order page reads and writes; drop pages |
 //!
-//! Names and attributes come in the same replies and have TTLs, so [`metadata`] records and revokes
-//! them together. [`kernel`] is the only way to the kernel. The module starts no thread and makes
+//! Names and attributes come in the same replies and have TTLs, so `metadata` records and revokes
+//! them together. `kernel` is the only way to the kernel. The module starts no thread and makes
 //! no system call otherwise, so the simulator runs it unchanged.
 //!
 //! # The order
@@ -37,13 +37,13 @@
 //!                            '-----------------------------> Action::Invalidated -> client
 //! ```
 //!
-//! A reply [waits](delays) for names, then for pages, then for attributes. A revoke invalidates
+//! A reply waits (`delays`) for names, then for pages, then for attributes. A revoke invalidates
 //! pages and names first. Attributes and listings follow when its last user has left.
 //!
 //! # Invariants
 //!
 //! * Only the `async` methods block. A notification can wait for a request in flight, so a thread
-//!   that reads requests never calls them, and every [task](work) gets a thread of its own.
+//!   that reads requests never calls them, and every [`Task`] gets a thread of its own.
 //! * No mutex is held across a call into [`Kernel`] that can block, and no part locks another's
 //!   mutex while it holds its own.
 
