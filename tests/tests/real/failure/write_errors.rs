@@ -124,7 +124,8 @@ fn punch_that_fails_midway_shows_on_both_hosts() {
     let (local, here) = volume.mount_with("here", "datacache=0,pagecache");
     let (remote, there) = volume.mount("there");
 
-    let file = unprotected_file(&local);
+    // The mount that writes them can still have the blocks in memory.
+    let file = unprotected_file(&remote);
     file.write_all_at(b"the last block", LAST as u64).unwrap();
     file.set_modified(SystemTime::UNIX_EPOCH).and_then(|()| file.sync_all()).unwrap();
     drop(file);
