@@ -112,7 +112,8 @@ fn verify(dir: &Path, name: &str, unit: &str) -> Result<(), Failure> {
     analyze.args(["verify", "--man=no"]).arg(dir.join(name.replace('@', "@0")));
     let printed =
         analyze.output().map_err(|error| Failure::at(Path::new(ANALYZE.program), error))?;
-    let (status, printed) = (printed.status, String::from_utf8_lossy_owned(printed.stderr));
+    let status = printed.status;
+    let printed = String::from_utf8_lossy_owned(printed.stderr);
     // It reports problems without failing, and also reports those of this machine's own units.
     let stem = name.trim_end_matches(".service");
     match printed.lines().find(|line| line.contains(stem)) {

@@ -458,7 +458,8 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Has the client forget one lookup that the kernel does not get.
     fn forget_lookup(&self, ino: Ino) {
-        let (caller, op) = (Caller::checked(0, 0, 0), Op::Forget { ino, lookups: 1 });
+        let caller = Caller::checked(0, 0, 0);
+        let op = Op::Forget { ino, lookups: 1 };
         self.forget(RequestId(0), Request { caller, now: wall_clock(), op, buffer: None });
     }
 

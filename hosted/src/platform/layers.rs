@@ -279,7 +279,9 @@ mod tests {
             (&["dm crypt", "cas1-1", "sda"], "/dev/cas1-1 is a layer of an unknown driver"),
         ] {
             let found = hazards(stack);
-            assert_matches!(&found[..], [Hazard::Opaque(why)] if why.starts_with(start),
+            assert_matches!(
+                &found[..],
+                [Hazard::Opaque(why)] if why.starts_with(start),
                 "{found:?}"
             );
         }

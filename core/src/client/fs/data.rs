@@ -51,7 +51,6 @@ use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::Mode;
 use crate::mutant;
-use core::convert::Infallible;
 use core::ops::Range;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -302,7 +301,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Requests the next transfer of a write, from this offset on. That ends the attempt.
-    fn start_write(&mut self, write: &Write, inode: &Inode, from: u64) -> Result<Infallible, Stop> {
+    fn start_write(&mut self, write: &Write, inode: &Inode, from: u64) -> Result<!, Stop> {
         let Write { ino, bytes: Range { start, end }, .. } = *write;
         let (ranges, to) = self.allocate(write, from)?;
         let part = from..to;

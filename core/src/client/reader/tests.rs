@@ -164,7 +164,9 @@ impl Bench {
 
     fn fill(&mut self, miss: &Miss) {
         self.reader.request_fill(&mut self.items, miss.at, miss.gap).unwrap();
-        assert_matches!(self.run()[..], [ReaderEvent::Filled { range }] if range.contains(&miss.at)
+        assert_matches!(
+            self.run()[..],
+            [ReaderEvent::Filled { range }] if range.contains(&miss.at)
         );
     }
 

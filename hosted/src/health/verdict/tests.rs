@@ -214,7 +214,8 @@ fn broken_local_mounts_are_reported() {
 
 #[test]
 fn local_mount_is_reported_until_it_has_rejoined() {
-    let (answer, voters) = (answer(), [voter(0, SlotState::Running)]);
+    let answer = answer();
+    let voters = [voter(0, SlotState::Running)];
     let verdict_of = |counters| {
         let mounts_here = &[LocalMount { at: "/data".into(), health: MountHealth::of(counters) }];
         first(&Observations { voters: &voters, mounts_here, ..observe(Ok(&answer)) })

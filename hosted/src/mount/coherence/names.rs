@@ -163,13 +163,16 @@ mod tests {
     use outrider_core::format::wire::message::Exclusions;
 
     fn invalidation_of(includes_entries: bool) -> Invalidation {
-        let (name, excluded) = (LockName::inode(Ino(1)), Exclusions::NONE);
+        let name = LockName::inode(Ino(1));
+        let excluded = Exclusions::NONE;
         Invalidation { name, number: 1, includes_entries, pages: None, excluded }
     }
 
     #[test]
     fn entry_ttl_shrinks_as_the_table_fills_and_no_entry_is_missed() {
-        let (mut names, now, long) = (Names::default(), Instant(1), Duration::from_secs(3));
+        let mut names = Names::default();
+        let now = Instant(1);
+        let long = Duration::from_secs(3);
         let add = |number: usize| {
             let ttl = names.limit_ttl(1, long);
             if !ttl.is_zero() {
@@ -187,7 +190,8 @@ mod tests {
 
     #[test]
     fn late_end_of_a_rename_does_not_end_the_next_one() {
-        let (mut names, name) = (Names::default(), (Ino(1), b"a".as_slice().into()));
+        let mut names = Names::default();
+        let name = (Ino(1), b"a".as_slice().into());
         names.begin_rename(&name, true);
         names.begin_rename(&name, true);
         names.end_rename(&name, Instant(1));

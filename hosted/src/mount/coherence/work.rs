@@ -61,7 +61,7 @@ pub(super) enum Work {
     /// Drops the cached listing of a directory, and then submits this open of it.
     DropListingAndOpen(Ino, RequestId, Box<Request<Buffer>>),
     InvalidatePages(InvalidationId),
-    /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
+    /// Another attempt, unless the current one finishes soon.
     RetryPages(InvalidationId),
     WatchLateWriteBack(RequestId, Ino),
 }

@@ -140,7 +140,8 @@ impl coherence::Kernel for Kernel {
 
     async fn seek_end(&self, ino: Ino) {
         let thread = self.own_thread();
-        let (file, own_call) = (Some(Handle(u64::MAX)), Some(OwnCall::Seek));
+        let file = Some(Handle(u64::MAX));
+        let own_call = Some(OwnCall::Seek);
         let details = Details { file, own_call, ..Details::default() };
         // The mount fails that request when it no longer needs the inode lock.
         let _ = thread.seek_end(&self.pin(ino), details).await;

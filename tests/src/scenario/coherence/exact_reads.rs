@@ -227,7 +227,8 @@ impl Program {
 
     async fn read_paged(&self, file: &File, at: u64) -> Called {
         let Program { thread: Thread { process, kernel, log, .. }, oracle, plan } = self;
-        let (began, least) = (oracle.moment(), oracle.least_size());
+        let began = oracle.moment();
+        let least = oracle.least_size();
         let bytes = process.read_paged(file, at, 3 * kernel.page_bytes()).await?;
 
         if plan.is_privileged && !oracle.allows_zeros_since(began) {
@@ -252,7 +253,8 @@ impl Program {
 
     async fn stat_and_map(&self, file: &File) -> Called {
         let Program { thread: Thread { process, log, .. }, oracle, plan } = self;
-        let (began, least) = (oracle.moment(), oracle.least_size());
+        let began = oracle.moment();
+        let least = oracle.least_size();
         let size = process.fstat(file).await?.size;
         let is_mapped = size == 0 || process.fault(file, size - 1).await?;
 

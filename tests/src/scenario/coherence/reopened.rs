@@ -78,7 +78,8 @@ async fn read(thread: &mut Thread, version: &Version) -> Result<(), Failure> {
 }
 
 async fn read_once(thread: &Thread, version: &Version, file: &File) -> Result<(), Failure> {
-    let (log, least) = (&thread.log, version.get());
+    let log = &thread.log;
+    let least = version.get();
     let bytes = thread.process.read_paged(file, 0, 3 * thread.kernel.page_bytes()).await?;
 
     log.require(log.epoch(), !bytes.contains(&0), || "a read returns zeros".to_owned());
@@ -98,7 +99,8 @@ async fn overwrite(thread: &mut Thread, version: &Version) -> Result<(), Failure
     let mut count = 0;
     while thread.log.goes_on() {
         let host = usize::from(thread.rng.below(4) == 0);
-        let (writer, other) = (&writers[host], &writers[1 - host]);
+        let writer = &writers[host];
+        let other = &writers[1 - host];
         let is_own = thread.rng.below(3) == 0;
         let name = if is_own { file_path() } else { path("one/neighbour") };
         count += 1;

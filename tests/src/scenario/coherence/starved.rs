@@ -55,7 +55,8 @@ fn world(seed: u64) -> World {
 
     let has_begun = Rc::new(Cell::new(false));
     let mut hosts = Hosts::new(seed, SECOND, move |boot| {
-        let (index, has_begun) = (boot.index, Rc::clone(&has_begun));
+        let index = boot.index;
+        let has_begun = Rc::clone(&has_begun);
         boot.spawn(STARVED, async move |thread| {
             let result = match index {
                 0 => starve(&thread, case, &has_begun).await,
@@ -72,7 +73,8 @@ fn world(seed: u64) -> World {
 
 async fn starve(thread: &Thread, case: Case, has_begun: &Cell<bool>) -> Result<(), Failure> {
     let Thread { process, kernel, .. } = thread;
-    let (dir, file) = (kernel.pin(case.file.dir), kernel.pin(case.file.ino));
+    let dir = kernel.pin(case.file.dir);
+    let file = kernel.pin(case.file.ino);
 
     // Replies get a full TTL once the lock has been held for a while. That then expires.
     for pause in [SECOND, LONG] {

@@ -518,7 +518,9 @@ fn forged_confirmation_blocks_service_until_forgotten() {
         let mut image = sample.image.clone();
         set_confirmed(&mut image, &sample.volume, Some(forged));
         let refused = refusal(&image, &sample.volume);
-        assert_matches!(refused, Some(Refusal::RootLost { confirmed, .. }) if confirmed == forged,
+        assert_matches!(
+            refused,
+            Some(Refusal::RootLost { confirmed, .. }) if confirmed == forged,
             "{refused:?}"
         );
         assert!(check(&image, &sample.volume).iter().any(is_stale));

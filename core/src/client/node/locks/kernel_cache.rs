@@ -125,7 +125,8 @@ pub(crate) fn reply_ttl(
     let is_open = matches!(result, Ok(Reply::Opened(_)));
     let is_prompt = (epochs.is_some() || is_open) && !body.has_awaited_lock;
 
-    let (file_state, renamed) = (body.task.file_state(), body.task.renamed());
+    let file_state = body.task.file_state();
+    let renamed = body.task.renamed();
     let has_parked = matches!(body.request.op, Op::Getattr { .. }) && engine.slots.has_suspended();
     ReplyTtl {
         names,

@@ -206,7 +206,8 @@ impl Coherence {
         }
 
         // A starved reader must not decide how other reads and files are treated.
-        let (now, cost) = (kernel.now(), kernel.now().since(start).min(2 * ALL_THREADS_FOR));
+        let now = kernel.now();
+        let cost = now.since(start).min(2 * ALL_THREADS_FOR);
         let is_first = attributes.with_file(ino, |file, _| {
             let is_paged = file.is_paged();
             let padding = &mut file.padding;

@@ -162,10 +162,12 @@ mod tests {
 
     #[test]
     fn acl_record_ends_only_by_invalidation_or_by_getattr_of_its_sole_requester() {
-        let (name, excluded) = (LockName::inode(Ino(1)), Exclusions::NONE);
+        let name = LockName::inode(Ino(1));
+        let excluded = Exclusions::NONE;
         let last = Invalidation { name, number: 1, includes_entries: false, pages: None, excluded };
         for (requesters, is_left) in [(&[7, 7][..], false), (&[8], true), (&[7, 8, 7], true)] {
-            let (mut records, later) = (Records::default(), Instant(1 << 60));
+            let mut records = Records::default();
+            let later = Instant(1 << 60);
             requesters.iter().for_each(|thread| records.add_acl(Ino(2), *thread));
             records.on_getattr(Ino(2), 7);
             records.sweep(later);

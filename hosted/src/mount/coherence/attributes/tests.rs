@@ -53,7 +53,8 @@ fn only_a_paged_read_waits_for_a_parked_truncation() -> bool {
     let host = Host::new();
     host.change_elsewhere(110);
     host.park_truncation();
-    let (stat, read) = (host.stat(OTHER), host.begin_read(READER));
+    let stat = host.stat(OTHER);
+    let read = host.begin_read(READER);
     host.run(LONG);
 
     assert_eq!(read.get(), None);
@@ -282,7 +283,8 @@ fn only_a_rise_past_a_page_that_was_read_lists_the_threads() {
     host.read_page(READER, 130);
     host.run(LONG);
 
-    let (handle, mode) = (Handle(2), FallocateMode::Allocate);
+    let handle = Handle(2);
+    let mode = FallocateMode::Allocate;
     host.call(WRITER, Op::Fallocate { ino: FILE, handle, at: 0, len: 200, mode }, Reply::Empty);
     listings.push(host.listings.get());
     assert_eq!(listings, [1, 1, 1, 2]);
@@ -321,7 +323,8 @@ fn grace_period_of_a_write_delays_only_the_reads_of_other_threads() {
     host.run(LONG);
     assert!(append.get().is_some());
 
-    let (own, other) = (host.begin_read(WRITER), host.begin_read(READER));
+    let own = host.begin_read(WRITER);
+    let other = host.begin_read(READER);
     host.run(Duration::from_millis(10));
     assert_eq!((own.get(), other.get()), (Some(Ok(attr(110))), None));
     host.run(LONG);

@@ -138,7 +138,10 @@ impl Reader {
     }
 
     fn follow(&self) -> io::Result<Vec<u64>> {
-        let (mut reads, mut cut_zeros, mut zeros, mut foreign) = (0, 0, 0, 0);
+        let mut reads = 0;
+        let mut cut_zeros = 0;
+        let mut zeros = 0;
+        let mut foreign = 0;
         // The bytes begin after the cell.
         let mut count = |bytes: &[u8]| {
             for (at, byte) in (BLOCK..).zip(bytes) {

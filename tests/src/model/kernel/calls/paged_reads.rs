@@ -50,7 +50,9 @@ impl Process {
 
     /// Reads through the page cache, up to the size that the kernel has, however old that is.
     pub async fn splice(&self, file: &File, mut at: u64, len: u64) -> Result<Vec<u8>> {
-        let (kernel, ino, end) = (&self.kernel, file.pin.ino, at + len);
+        let kernel = &self.kernel;
+        let ino = file.pin.ino;
+        let end = at + len;
         let mut bytes = Vec::new();
         while at < end.min(kernel.cached_size(ino)) {
             let start = at - at % kernel.page_bytes();
@@ -118,7 +120,8 @@ impl Process {
 
     /// Allocates the first bytes of a file. The kernel discards all attributes meanwhile.
     pub async fn allocate(&self, file: &File, len: u64) -> Result<()> {
-        let (ino, handle) = (file.pin.ino, file.handle);
+        let ino = file.pin.ino;
+        let handle = file.handle;
         let _held = self.lock(&file.pin, RwMode::Exclusive).await;
 
         self.cached(&file.pin).resizing_to = Some(len);

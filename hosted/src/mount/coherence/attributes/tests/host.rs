@@ -294,7 +294,8 @@ impl Host {
     pub(super) fn begin(&self, thread: u32, op: Op, details: Details) -> Begun {
         self.requests.update(|count| count + 1);
         let id = RequestId(self.requests.get());
-        let (caller, now) = (Caller::checked(thread, 0, thread), Time { sec: 1000, nsec: 0 });
+        let caller = Caller::checked(thread, 0, thread);
+        let now = Time { sec: 1000, nsec: 0 };
         let request = Request { caller, now, op, buffer: None };
         let tracked = self.coherence.begin(self.now(), (id, &request), details);
 
@@ -440,7 +441,9 @@ impl Host {
 
     /// Lets the file's lock leave, and gives the file this size.
     pub(super) fn change_elsewhere(&self, size: u64) {
-        let (name, excluded, pages) = (LockName::inode(FILE), Exclusions::NONE, Some(Mode::Null));
+        let name = LockName::inode(FILE);
+        let excluded = Exclusions::NONE;
+        let pages = Some(Mode::Null);
         let revoke = Invalidation { name, number: 0, includes_entries: false, pages, excluded };
         for action in self.coherence.start_invalidation(revoke) {
             self.perform(action);
