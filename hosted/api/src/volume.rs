@@ -158,6 +158,15 @@ impl Volume {
         self.optional_bytes(HELD_XATTR)
     }
 
+    /// Whether a mount option keeps some snapshots out of `.snapshots`, even for root.
+    pub fn hides_snapshots(&self) -> Result<bool> {
+        let name = format!("{UNCHECKED_XATTR_PREFIX}{}", xattr::HIDES_SNAPSHOTS_XATTR);
+        match xattr::try_value(&self.root, &name) {
+            Err(Errno::OPNOTSUPP | Errno::NODATA) => Ok(false),
+            value => Ok(value? == b"1"),
+        }
+    }
+
     /// Reports that an archive agent cannot do its work, so that `outrider status` shows it on all
     /// hosts. The volume is degraded for ten minutes after each call. The message is cut after 96
     /// bytes. Returns false if the mount is of version 0.5 or older. Needs root.

@@ -35,6 +35,8 @@ pub const SPACE_XATTR: &str = "outrider.space";
 pub const SAVED_XATTR: &str = "outrider.saved";
 /// The blocks that only snapshots hold, likewise.
 pub const HELD_XATTR: &str = "outrider.held";
+/// 1 if a mount option keeps some snapshots out of `.snapshots`, even for root; or else 0.
+pub const HIDES_SNAPSHOTS_XATTR: &str = "outrider.hides_snapshots";
 /// The attribute that root sets to report a fault of an archive agent. It is never stored.
 pub const ARCHIVER_FAULT_XATTR: &str = "outrider.archiver_fault";
 /// The attribute with the mount's token.

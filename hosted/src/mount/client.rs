@@ -5,6 +5,7 @@ use super::control::status::VolumeStatus;
 use super::node::MountNode;
 use super::rejoin::{Inquiry, RejoinCounters, Task};
 use crate::platform::node::Handle;
+use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::client::node::{Counters, Mount, MountState};
 use outrider_core::client::op::archive::Awaited;
 use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
@@ -98,6 +99,11 @@ pub trait Client {
     /// The blocks that only snapshots hold, if the volume has that feature.
     fn blocks_held(&self) -> Option<u64> {
         None
+    }
+
+    /// Whether an option keeps some snapshots out of `.snapshots`, even for root.
+    fn hides_snapshots(&self) -> bool {
+        false
     }
 
     /// Releases an owner's fcntl(2) locks on a file.
@@ -320,6 +326,10 @@ impl Client for MountNode {
 
     fn blocks_held(&self) -> Option<u64> {
         self.config().volume.has_snapshots().then(|| Mount::blocks_held(self))
+    }
+
+    fn hides_snapshots(&self) -> bool {
+        self.config().shown_snapshots != ShownSnapshots::All
     }
 
     fn volume_status(&self) -> VolumeStatus {

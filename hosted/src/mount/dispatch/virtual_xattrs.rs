@@ -12,7 +12,9 @@ use crate::mount::control::status::{
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use blake2::{Blake2b256, Digest};
-use outrider_api::xattr::{HELD_XATTR, IDENTITY_XATTR, IdentityRecord, SAVED_XATTR, TOKEN_XATTR};
+use outrider_api::xattr::{
+    HELD_XATTR, HIDES_SNAPSHOTS_XATTR, IDENTITY_XATTR, IdentityRecord, SAVED_XATTR, TOKEN_XATTR,
+};
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
 use outrider_core::format::features::INCOMPAT_CLOSED;
@@ -66,6 +68,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         if name == READ_ONLY_XATTR {
             let read_only = self.client.with(|client, _| client.volume_status().read_only);
             return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
+        }
+        if name == HIDES_SNAPSHOTS_XATTR {
+            let hides = self.client.with(|client, _| client.hides_snapshots());
+            return Some(Ok(vec![if hides { b'1' } else { b'0' }]));
         }
         if name == SYNC_POLICY_XATTR {
             let policy = self.client.with(|client, _| client.volume_status().sync_policy);
