@@ -90,7 +90,7 @@ mod xattrs;
 pub use changes::change_needs;
 pub use checksums::ChecksumPolicy;
 pub use pools::{BlockPool, InoPool, TxnExtents};
-pub use snapshots::ShownSnapshots;
+pub use snapshots::{PRIVATE_VIEWS_MODE, ShownSnapshots};
 pub use sync::Synced;
 pub use sync_policy::SyncPolicy;
 pub use task::Task;

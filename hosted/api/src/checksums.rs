@@ -83,9 +83,17 @@ impl Volume {
     /// The state of a whole open file or directory. This needs no privilege, and reads no data.
     /// It lists no pieces.
     pub fn checksums_of(&self, file: impl AsFd) -> Result<Checksums> {
-        let (ino, action) = (self.ino_of(&file)?, ChecksumAction::Show);
-        let show =
-            |from, end| self.call_checksums(file.as_fd(), &ChecksumOp { ino, from, end, action });
+        self.sum_up_checksums(file.as_fd(), self.ino_of(&file)?)
+    }
+
+    /// The same by inode number, as for a file that cannot be opened. Needs root.
+    pub fn checksums_of_inode(&self, ino: Ino) -> Result<Checksums> {
+        self.sum_up_checksums(self.fd()?, ino)
+    }
+
+    fn sum_up_checksums(&self, fd: BorrowedFd<'_>, ino: Ino) -> Result<Checksums> {
+        let action = ChecksumAction::Show;
+        let show = |from, end| self.call_checksums(fd, &ChecksumOp { ino, from, end, action });
         let mut all = show(0, u64::MAX)?;
         while let Some(from) = all.next {
             let part = show(from, all.size)?;

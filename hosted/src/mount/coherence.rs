@@ -78,6 +78,7 @@ mod listings;
 mod metadata;
 mod names;
 mod pages;
+mod private_views;
 mod work;
 
 pub use attributes::Answer;
@@ -363,6 +364,7 @@ impl Coherence {
         if !outcome.ttl.attributes.is_zero() && !locked(&self.late_drops).is_empty() {
             outcome.ttl.attributes = Duration::ZERO;
         }
+        private_views::keep_mode_from_kernel(kernel, &outcome);
 
         let mut actions = Vec::new();
         let mut caching = self.record_pages(kernel, policy, (id, tracked), outcome, &mut actions);

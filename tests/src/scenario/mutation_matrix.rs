@@ -176,7 +176,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         OverwriteReserveUnused | OverwriteReserveServesGrowth | ReloadForgetsOverwriteReserve => {
             Script(snapshots::overwrites::RESERVE)
         }
-        SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
+        SnapshotWritable | PrivateSnapshotShown | PrivacyNotInMode | OldPrivilegesGranted => {
             Script(snapshots::access::RULES)
         }
         HiddenSnapshotEntered => Script(snapshots::mounts::HIDDEN),

@@ -2,7 +2,7 @@
 
 use super::access::{SET_GID, WRITE, may_add, may_alter};
 use super::read::attr;
-use super::{OpAttempt, Stop};
+use super::{OpAttempt, PRIVATE_VIEWS_MODE, Stop};
 use crate::client::op::{Capability, Handle, OpError, Question, Reply, SetAttr, SetTime, Verdict};
 use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, FileKind, Inode, Time};
@@ -15,7 +15,10 @@ fn changes_owner(set: &SetAttr) -> bool {
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn getattr(&mut self, ino: Ino) -> Result<Reply, Stop> {
         self.lock_inodes(&[(ino, Mode::Read)])?;
-        let inode = self.inode(ino)?;
+        let mut inode = self.inode(ino)?;
+        if self.leads_to_private_view(ino)? {
+            inode.permissions = PRIVATE_VIEWS_MODE;
+        }
         Ok(Reply::Attr(attr(ino, &inode)))
     }
 

@@ -11,6 +11,8 @@
 //!   leader frees no block of that snapshot before then.
 //! * A real entry named `.snapshots` hides the views of its directory.
 //! * A snapshot that the mount does not [show](ShownSnapshots) cannot be entered by number either.
+//! * A caller that may enter a private snapshot sees the mode [`PRIVATE_VIEWS_MODE`] on its
+//!   `.snapshots`. That caller may be a service that reads for others, and checks the modes itself.
 //! * A program in a snapshot gains no privileges: it may have a flaw that was since corrected.
 
 use super::read::{Copied, FoundEntry};
@@ -24,6 +26,9 @@ use crate::format::snapshots::{DIRECTORY_NAME, Era, InoKind, Snapshot, VIEW_ALIG
 use crate::lock::{GROUP_KEYS, Mode};
 use crate::mutant;
 
+/// The mode that `stat` reports for a `.snapshots` in which the caller can enter a private
+/// snapshot. A kernel must not check other callers against it: they may enter the public ones.
+pub const PRIVATE_VIEWS_MODE: u16 = 0o700;
 const SET_ID: u16 = 0o6000;
 
 const _: () = assert!(VIEW_ALIGNMENT == GROUP_KEYS);
@@ -136,17 +141,20 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.lock_inodes(&[(ino, Mode::Read)])?;
                 match self.inode(ino)?.permissions & SET_ID != 0 || self.has_capabilities(ino)? {
                     true => Err(OpError::AccessDenied.into()),
-                    false => Ok(()),
+                    false => self.refuse_offline(ino),
                 }
             }
-            // A copy would truncate its target before its first read fails.
-            Op::Open { how, .. } if !how.nonblocking => {
-                mutant!(OldOfflineFileOpened => return Ok(()));
-                self.lock_inodes(&[(ino, Mode::Read)])?;
-                if self.inode(ino)?.is_offline() { Err(OpError::NoData.into()) } else { Ok(()) }
-            }
+            Op::Open { .. } => self.refuse_offline(ino),
             _ => Ok(()),
         }
+    }
+
+    /// Fails for a snapshot's file that has offline data. If only the reads failed, a copy would
+    /// have truncated its target by then, and tar would store zeros.
+    fn refuse_offline(&mut self, ino: Ino) -> Result<(), Stop> {
+        mutant!(OldOfflineFileOpened => return Ok(()));
+        self.lock_inodes(&[(ino, Mode::Read)])?;
+        if self.inode(ino)?.is_offline() { Err(OpError::NoData.into()) } else { Ok(()) }
     }
 
     fn may_enter(&self, view: &View) -> Result<bool, Stop> {
@@ -159,6 +167,17 @@ impl OpAttempt<'_, '_, '_, '_> {
             true => self.ask(Question::Administrator)? == Verdict::Yes,
             false => self.is_root(),
         })
+    }
+
+    /// Whether this is a `.snapshots` in which the caller may enter a private snapshot.
+    pub(super) fn leads_to_private_view(&self, ino: Ino) -> Result<bool, Stop> {
+        mutant!(PrivacyNotInMode => return Ok(false));
+        let InoKind::Views(dir) = self.kind_of(ino) else { return Ok(false) };
+
+        match self.views_of(dir)?.find(|(_, view)| view.is_private) {
+            Some((_, view)) => self.may_enter(&view),
+            None => Ok(false),
+        }
     }
 
     /// The inode of a directory's `.snapshots`, while it has views.

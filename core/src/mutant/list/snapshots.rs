@@ -65,6 +65,8 @@ macro_rules! with_snapshot_mutants {
             SnapshotWritable,
             /// Every user can read a private snapshot.
             PrivateSnapshotShown,
+            /// The mode of `.snapshots` does not tell a service of root that a snapshot is private.
+            PrivacyNotInMode,
             /// A snapshot that a mount does not show can be read by its inode numbers.
             HiddenSnapshotEntered,
             /// A mounted snapshot is deleted without force.

@@ -73,7 +73,11 @@ fn walk(volume: &Volume, entries: &[BadRange], node: &Node) -> Result<()> {
 fn has_bad_data(volume: &Volume, entries: &[BadRange], node: &Node) -> Result<bool> {
     // The mount's cache may have a sound copy of a block that other hosts cannot read.
     let flags = OFlags::DIRECT | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(node.check(open(node.path(), flags, Mode::empty()))?);
+    let file = match open(node.path(), flags, Mode::empty()) {
+        // A snapshot's offline file cannot be opened, and is never cloned.
+        Err(rustix::io::Errno::NODATA) => return Ok(false),
+        opened => File::from(node.check(opened)?),
+    };
 
     let mut is_bad = false;
     for extent in node.check(volume.extents_of(&file))? {

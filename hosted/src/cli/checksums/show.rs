@@ -38,8 +38,11 @@ impl Entry {
     fn read(volume: &Volume, path: &Path) -> Result<Entry, Error> {
         let stat = Some(path.metadata()?).filter(|it| it.is_file() || it.is_dir());
         let stat = stat.ok_or(Error::Invalid)?;
-        let found =
-            volume.checksums_of(rustix::fs::open(path, OFlags::NONBLOCK, Mode::empty())?)?;
+        let found = match rustix::fs::open(path, OFlags::NONBLOCK, Mode::empty()) {
+            // A snapshot's offline file cannot be opened.
+            Err(rustix::io::Errno::NODATA) => volume.checksums_of_inode(volume.ino_at(path)?)?,
+            file => volume.checksums_of(file?)?,
+        };
         Ok(Entry { path: path.into(), id: (stat.dev(), stat.ino()), is_dir: stat.is_dir(), found })
     }
 

@@ -39,6 +39,14 @@ fn user_gets(stage: &mut Cluster, op: &Op, wanted: Option<OpError>) -> Result<()
     stage.require(&format!("{op:?} gives a user {wanted:?}, not {error:?}"), error == Some(wanted))
 }
 
+/// Compares the mode that root sees.
+fn expect_mode(stage: &mut Cluster, path: &str, wanted: u16) -> Result<(), Violation> {
+    let ino = walk(stage, OTHER, path)?;
+    let reply = call(&mut stage.world, OTHER, Op::Getattr { ino })?.reply;
+    let has_mode = matches!(reply, Reply::Attr(attr) if attr.permissions == wanted);
+    stage.require(&format!("{path} has the mode {wanted:o}: {reply:?}"), has_mode)
+}
+
 /// Nothing changes a snapshot. It has the permissions of its time, and grants no privileges.
 pub const RULES: Script = Script { name: "users try to change and enter snapshots", run: rules };
 
@@ -47,8 +55,10 @@ fn rules() -> Result<(), Violation> {
     let (stage, live, mut private) = (&mut pair.stage, pair.files[0].ino, spec("private"));
     call(&mut stage.world, WRITER, chmod(live, 0o4755))?;
     let snapshot = create(stage, "t")?;
+    expect_mode(stage, ".snapshots", 0o555)?;
     private.is_private = true;
     expect_creation(stage, &private, Ok(FreezeResult::Done))?;
+    expect_mode(stage, ".snapshots", 0o700)?;
     call(&mut stage.world, WRITER, chmod(live, 0o600))?;
     let (views, top) = (walk(stage, OTHER, ".snapshots")?, walk(stage, OTHER, ".snapshots/t")?);
     let (file, hidden) = (open_old(stage, OTHER, "t/one")?, open_old(stage, OTHER, "private/one")?);
@@ -106,6 +116,7 @@ pub const OFFLINE: Script = Script { name: "a snapshot has an offline file", run
 fn offline() -> Result<(), Violation> {
     let (stage, data) = (&mut start(plan())?, content(1));
     let file = stage.file_with(WRITER, "one", &data)?;
+    call(&mut stage.world, WRITER, chmod(file.ino, 0o755))?;
     let sealed = stage.seal(WRITER, file.ino)?;
     stage.close_file(file)?;
     stage.changes(WRITER, &sealed.release(blocks(2, 2)), 2)?;
@@ -113,10 +124,11 @@ fn offline() -> Result<(), Violation> {
     let source = stage.source(WRITER, &data)?;
     stage.changes(WRITER, &sealed.stage(source, ByteRange::ALL), 2)?;
     create(stage, "t")?;
-    let old = open_old(stage, OTHER, "s/one")?;
-    stage.answers(OTHER, &read_op(old, blocks(2, 1)), Err(OpError::NoData))?;
-    let open = Op::Open { ino: old.ino, how: OpenHow::new(OpenAccess::Read) };
-    stage.answers(OTHER, &open, Err(OpError::NoData))?;
+    let ino = walk(stage, OTHER, ".snapshots/s/one")?;
+    let plain = OpenHow::new(OpenAccess::Read);
+    for how in [plain, OpenHow { nonblocking: true, ..plain }, OpenHow::new(OpenAccess::Execute)] {
+        stage.answers(OTHER, &Op::Open { ino, how }, Err(OpError::NoData))?;
+    }
     compare_old(stage, "t/one", &data)?;
     stage.audit_volume()
 }
