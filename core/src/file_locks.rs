@@ -28,8 +28,8 @@
 //! * A client's locks are released when it is evicted. By then its lease has expired, and all its
 //!   programs' file operations fail.
 //! * A lock ends with its process or open file, whether or not the leader is reachable.
-//! * A waiter is served before later waiters that hold no lock. A wait that would close a cycle
-//!   fails as a deadlock.
+//! * As in Linux, only a held lock delays a request, and a waiter never does. A wait that would
+//!   close a cycle fails as a deadlock.
 //!
 //! `docs/internals/cluster/file-locks.md` describes the consequences for programs, and the failure
 //! cases.

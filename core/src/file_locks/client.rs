@@ -643,7 +643,12 @@ impl<'m> FileLockClient<'m> {
             }
             (LockCommand::Test, None) => Outcome::Free,
             (LockCommand::Test, Some(held)) => Outcome::Held(held),
-            (LockCommand::Try, Some(_)) => Outcome::Refused,
+            (LockCommand::Try, Some(_)) => {
+                if self.is_conversion(&lock) {
+                    self.unlock(&lock);
+                }
+                Outcome::Refused
+            }
             (LockCommand::Try | LockCommand::Wait, None) => {
                 self.wake_local_waiters(lock.file);
                 self.held.lock(&lock, user).map_or(Outcome::NoLocks, |()| Outcome::Done)
@@ -653,8 +658,7 @@ impl<'m> FileLockClient<'m> {
                 Outcome::NoLocks
             }
             (LockCommand::Wait, Some(_)) => {
-                let is_whole = lock.file.family == Family::Flock;
-                if is_whole && self.held.has(lock.file, lock.owner, lock.span) {
+                if self.is_conversion(&lock) {
                     self.unlock(&lock);
                 }
                 if !matches!(self.leader, Leader::Unsupported | Leader::TooSmall) {
@@ -663,6 +667,13 @@ impl<'m> FileLockClient<'m> {
                 return None;
             }
         })
+    }
+
+    /// Whether this is a flock whose owner has one already. If it meets a conflict, it gives that
+    /// up, as in Linux. Otherwise two readers that both upgrade would refuse each other for ever.
+    fn is_conversion(&self, lock: &FileLock) -> bool {
+        mutant!(RefusedConversionKeepsLock => return false);
+        lock.file.family == Family::Flock && self.held.has(lock.file, lock.owner, lock.span)
     }
 
     fn begin_return(&mut self, file: File) {
@@ -765,6 +776,11 @@ impl<'m> FileLockClient<'m> {
             return;
         }
         let what = match want {
+            LockCommand::Try if unlocks_first => {
+                self.unlock(&lock);
+                push_message(batch, ClientOp::Unlock, 0, &lock);
+                ClientOp::Try
+            }
             LockCommand::Try => ClientOp::Try,
             LockCommand::Test => ClientOp::Test,
             LockCommand::Unlock => ClientOp::Unlock,
@@ -819,7 +835,11 @@ impl<'m> FileLockClient<'m> {
                 return Ok(Stage::New);
             }
             LeaderOp::Refused if request.retries_refusal() => {
-                self.requests.update(slot, |request| request.was_refused = true);
+                let is_conversion = self.is_conversion(&lock);
+                self.requests.update(slot, |request| {
+                    request.was_refused = true;
+                    request.unlocks_first = is_conversion;
+                });
                 return Ok(Stage::RetryAt(None));
             }
             LeaderOp::Refused if want == LockCommand::Test => Outcome::Held(message.lock),

@@ -7,8 +7,9 @@
 //! * A file is delegated only if no other client holds or waits for a lock on it. After a recall it
 //!   is not delegated for a while (`backoff`), so that alternating hosts do not cause a recall each
 //!   time.
-//! * Waiters whose owners hold nothing are served in order of arrival. An owner that holds a lock
-//!   passes them, because they may be waiting for it.
+//! * A request that conflicts with no held lock is granted, whichever requests wait. The leader
+//!   cannot know that a waiter does not depend on it, as through a parent that waits for its child.
+//! * Bytes that become free are offered to their waiters in order of arrival.
 //! * Each request gets one answer, unless its client has left.
 //! * The cost of a message is logarithmic in the size of the tables. Bulk work (recovery, a
 //!   client's departure, a lock that replaces many) is spread over [steps](FileLockServer::step).
@@ -429,6 +430,11 @@ impl<'m> FileLockServer<'m> {
         if self.delegation_of(lock.file).is_some() {
             return None;
         }
+        mutant!(WaiterHoldsReadersBack if what == ClientOp::Wait && lock.kind == Kind::Shared => {
+            if self.waiters.nth_blocked(lock.file, 0).is_some_and(|it| it.conflicts_with(&lock)) {
+                return None;
+            }
+        });
         match (what, self.held.first_conflict(&lock).copied()) {
             (ClientOp::Test, None) => Some((LeaderOp::Free, lock)),
             (ClientOp::Wait, Some(_)) => {
@@ -436,7 +442,6 @@ impl<'m> FileLockServer<'m> {
             }
             (_, Some(_)) if self.conflicts_only_with_departing(lock) => None,
             (_, Some(held)) => Some((LeaderOp::Refused, held)),
-            (ClientOp::Wait, None) if self.waiters.is_queued(waiter) => None,
             (_, None) => Some((LeaderOp::Granted, lock)),
         }
     }

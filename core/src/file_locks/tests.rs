@@ -155,7 +155,7 @@ impl World {
         let of = Owner { client: ClientId(0), id: owner };
         let lock = FileLock { file, owner: of, kind, span, pid: 1, handle: 10 + owner };
         let client = self.mounts[at].id;
-        let lets_go = want == LockCommand::Wait && file.family == Family::Flock;
+        let lets_go = want != LockCommand::Test && file.family == Family::Flock;
         if want == LockCommand::Unlock || lets_go {
             self.forget(client, owner, &lock);
         }
@@ -322,13 +322,14 @@ impl World {
         Ok(())
     }
 
-    /// Each waiter is blocked by a lock, by an earlier waiter, or by a delegation.
+    /// Each waiter is blocked by a lock or by a delegation.
     fn check_waiters(&self, ino: Ino) -> Result<(), String> {
         let known: Vec<_> = self.leader.holders(ino, 0).collect();
         for (at, waiter) in known.iter().enumerate().filter(|(_, it)| it.what == ClientOp::Wait) {
             let blocks = |other: &Message<ClientOp>| match other.what {
                 ClientOp::Delegated => other.lock.file == waiter.lock.file,
-                _ => other.lock.conflicts_with(&waiter.lock),
+                ClientOp::Held => other.lock.conflicts_with(&waiter.lock),
+                _ => false,
             };
             if !known[..at].iter().any(blocks) {
                 return Err(format!("{waiter:?} waits for nothing: {known:?}"));
@@ -473,6 +474,31 @@ fn flock_retry_waits_for_release_in_flight() {
     assert!(!has_flock_after(false));
 }
 
+/// Whether one of two readers gets the lock if both upgrade without blocking, the second on the
+/// client at this index.
+fn one_reader_upgrades(second_at: usize) -> bool {
+    let mut world = World::new(0, false);
+    let file = file_of(0, &mut world.rng);
+    for kind in [Kind::Shared, Kind::Exclusive] {
+        for (id, at) in [(0, 0), (1, second_at)] {
+            let owner = Owner { client: ClientId(0), id };
+            let lock = FileLock { file, owner, kind, handle: 10 + id, ..FileLock::NONE };
+            world.forget(world.mounts[at].id, id, &lock);
+            world.try_lock(at, lock);
+            world.settle();
+            world.now = world.now.plus(FLOCK_RETRY_DELAY);
+            world.settle();
+        }
+    }
+    world.mounts[second_at].locks.held().map(|lock| lock.kind).eq([Kind::Exclusive])
+}
+
+#[test]
+fn refused_flock_conversion_gives_up_its_lock() {
+    assert!(one_reader_upgrades(0));
+    assert!(one_reader_upgrades(1));
+}
+
 const RANGES: File = File { ino: Ino(1), family: Family::Fcntl };
 
 /// An exclusive lock of one byte, by fcntl through this open file.
@@ -569,6 +595,7 @@ fn file_lock_mutants_caught() {
         Mutant::FileLockOutlivesOwner,
         Mutant::FileLockLostQuietly,
         Mutant::FileLockRefusedEarly,
+        Mutant::RefusedConversionKeepsLock,
         Mutant::HoldersNotRecalled,
         Mutant::ReleaseEndsLaterLocks,
         Mutant::CloseBeforeUnlockAck,
@@ -577,6 +604,7 @@ fn file_lock_mutants_caught() {
         activate(Some(mutant));
         let is_caught = (0..200).any(|seed| run(seed, false).is_err())
             || !has_flock_after(true)
+            || !one_reader_upgrades(1)
             || !close_awaits_leader()
             || !keeps_later_lock()
             || !learns_holder();

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! * If a waiter could be granted, it is due, or an earlier waiter ahead of it in the queue is.
+//! * If a waiter could be granted, it is due, or an earlier waiter of its group is.
 //! * A waiter's rank is never lower than its owner's locks require.
 
 use super::message::{ClientOp, LeaderOp};
@@ -22,12 +22,12 @@ use core::ops::{Index, RangeInclusive};
 /// An answer, and the lock that it names.
 pub(super) type Verdict = (LeaderOp, FileLock);
 
-/// The priority of a waiter, by what its owner has held since the request arrived.
+/// What the owner of a waiter has held since the request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// Nothing. It queues behind earlier waiters that it conflicts with.
+    /// Nothing, so it is part of no cycle.
     Plain,
-    /// Other bytes. Earlier waiters may be waiting for those, so it passes them.
+    /// Other bytes, for which other owners may be waiting.
     Holder,
     /// Some of the wanted bytes. Its own locks do not block it, so it is evaluated individually.
     Upgrader,
@@ -163,25 +163,23 @@ impl<'m> Waiters<'m> {
         self.table.insert(Waiter { is_due, ..waiter }).is_some()
     }
 
-    /// Removes a waiter. Those that were queued behind it become due.
+    /// Removes a waiter. It may have been due in place of its group, so the next becomes due.
     pub(super) fn remove(&mut self, slot: u32) -> Waiter {
         let waiter = self.table.remove(slot);
         mutant!(CancelWakesNoWaiter => return waiter);
         if waiter.is_blocked() {
-            self.wake(waiter.lock.file, waiter.lock.span);
+            self.wake_group(&waiter);
         }
         waiter
     }
 
-    /// Records the answer to a waiter. Those that were queued behind it become due.
+    /// Records the answer to a waiter. The next of its group becomes due.
     pub(super) fn answer(&mut self, slot: u32, verdict: Verdict) {
         let waiter = self[slot];
         self.table.update(slot, |waiter| waiter.verdict = Some(verdict));
-        match verdict.0 {
-            _ if !waiter.is_blocked() => {}
-            // Waiters that conflict with it are now blocked by its lock.
-            LeaderOp::Granted => self.wake_group(&waiter),
-            _ => self.wake(waiter.lock.file, waiter.lock.span),
+        mutant!(GrantWakesNoWaiter => return);
+        if waiter.is_blocked() {
+            self.wake_group(&waiter);
         }
     }
 
@@ -228,7 +226,6 @@ impl<'m> Waiters<'m> {
 
     /// Makes the first of the group due that a waiter has just left.
     fn wake_group(&mut self, left: &Waiter) {
-        mutant!(GrantWakesNoWaiter => return);
         let FileLock { file, kind, span, .. } = left.lock;
         let key = |seq| Key::Group(file, left.rank, kind, (span.first, span.last, seq));
         if let Some(slot) = self.table.first(key(0)..=key(u64::MAX)) {
@@ -252,7 +249,7 @@ impl<'m> Waiters<'m> {
             self.raise(slot, Rank::Upgrader);
         }
         // If it blocks an owner that holds something, the lock may have closed a cycle.
-        if self.conflicts(lock, &Rank::ALL[1..], u64::MAX) {
+        if self.blocks_a_holder(lock) {
             let keys = of_owner(owner, Rank::Holder, Rank::Upgrader);
             for skip in 0..self.table.count(keys.clone()) {
                 let slot = self.table.nth(keys.clone(), skip).expect("it was counted");
@@ -267,24 +264,19 @@ impl<'m> Waiters<'m> {
         self.wake_group(&before);
     }
 
-    /// Whether a waiter has to let an earlier one go first.
-    pub(super) fn is_queued(&self, waiter: &Waiter) -> bool {
-        waiter.rank == Rank::Plain && self.conflicts(&waiter.lock, &Rank::ALL, waiter.seq)
-    }
-
-    /// Whether a waiter of these ranks that arrived before `before` conflicts with a lock.
-    fn conflicts(&self, lock: &FileLock, ranks: &[Rank], before: u64) -> bool {
-        let mut classes = ranks.iter().flat_map(|rank| {
-            lock.kind.conflicts().iter().map(move |kind| (lock.file, *rank, *kind))
+    /// Whether a lock conflicts with a waiter of another owner that holds something.
+    fn blocks_a_holder(&self, lock: &FileLock) -> bool {
+        let mut classes = [Rank::Holder, Rank::Upgrader].into_iter().flat_map(|rank| {
+            lock.kind.conflicts().iter().map(move |kind| (lock.file, rank, *kind))
         });
         classes.any(|class| {
             let mut from = (0, 0, 0);
             while let Some(slot) = self.overlapping(class, lock.span, from) {
                 let Waiter { lock: FileLock { owner, span, .. }, seq, .. } = self[slot];
-                if seq < before && owner != lock.owner {
+                if owner != lock.owner {
                     return true;
                 }
-                from = (span.first, span.last, if seq < before { seq + 1 } else { u64::MAX });
+                from = (span.first, span.last, seq + 1);
             }
             false
         })

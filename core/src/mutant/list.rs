@@ -596,6 +596,10 @@ with_paged_read_mutants! {
     GrantWakesNoWaiter,
     /// A waiter that leaves the queue does not wake those that were queued behind it.
     CancelWakesNoWaiter,
+    /// A shared file lock that conflicts with no holder waits behind an exclusive request.
+    WaiterHoldsReadersBack,
+    /// A flock conversion that meets a conflict keeps its old lock.
+    RefusedConversionKeepsLock,
     /// A mount reports more file locks than the new leader has room for.
     SmallLeaderOverfilled,
     /// A mount goes on yielding files to a leader that has no room for their locks.

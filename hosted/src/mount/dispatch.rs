@@ -21,6 +21,7 @@
 //! [`failures`] invalidates the kernel's caches around stage 8, if a change of bytes has failed.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
+//! [`deadlocks`] repeats a wait for a file lock that must not fail with EDEADLK.
 //! [`release`] tests the locks of a file before its data is released, or gets checksums.
 //! [`internal`] requests begin at stage 2, and their thread does stages 6 and 10.
 //!
@@ -78,6 +79,7 @@ mod calls;
 mod cancel;
 mod copy;
 mod copying;
+mod deadlocks;
 mod errno;
 mod failed_writes;
 mod failures;
@@ -466,7 +468,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Records a file lock request, and passes it to the client.
     fn submit_lock(&self, id: RequestId, pending: Pending, want: LockCommand, lock: &FileLock) {
         self.has_locked.store(true, Ordering::SeqCst);
-        locked(&self.pending).insert(id, pending);
+        let awaited_lock = (want == LockCommand::Wait).then(|| Box::new(*lock));
+        locked(&self.pending).insert(id, Pending { awaited_lock, ..pending });
         if self.is_failing() && want != LockCommand::Unlock {
             return self.fail(id, OpError::Io, None);
         }

@@ -396,6 +396,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | FileLocksLostInYield
         | FileLockLostQuietly
         | FileLockRefusedEarly
+        | RefusedConversionKeepsLock
         | HoldersNotRecalled
         | ReleaseEndsLaterLocks
         | CloseBeforeUnlockAck
@@ -414,9 +415,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         AnswerStaysInWindow => Core("answer_behind_a_deferred_request_leaves_the_window"),
         LostRootIgnored => Core("mutant_that_ignores_lost_root_continues_from_older_root"),
         WriteWithoutDeviceCheck => Core("mutant_without_device_check_writes_to_reformatted_device"),
-        GrantWakesNoWaiter | CancelWakesNoWaiter | SmallLeaderOverfilled | FullLeaderRetried => {
-            Core("mutants_of_file_lock_limits_are_caught")
-        }
+        GrantWakesNoWaiter
+        | CancelWakesNoWaiter
+        | WaiterHoldsReadersBack
+        | SmallLeaderOverfilled
+        | FullLeaderRetried => Core("mutants_of_file_lock_limits_are_caught"),
         WaiterStaysActive | WakeupNotPassedOn => Core("mutants_of_waiting_requests_caught"),
         NameFilterOutlivesLock => Core("name_filter_outliving_lock_caught"),
         NewerSuperRewritten => Core("newer_super_rewritten_caught"),

@@ -49,7 +49,7 @@ pub(super) struct Request {
     pub(super) is_cancelled: bool,
     /// The leader has refused it before.
     pub(super) was_refused: bool,
-    /// A flock conversion that has to wait, and so drops the old lock first.
+    /// A flock conversion that has met a conflict, and so drops the old lock first.
     pub(super) unlocks_first: bool,
     /// The leader has no room for the file's locks.
     pub(super) is_leader_full: bool,

@@ -120,7 +120,8 @@ fn user_at_the_limit_of_waiters_is_refused_while_other_users_wait() {
 }
 
 /// Queues waiters for one byte, two readers for each writer, and lets each unlock when it has the
-/// lock. Returns whether all were served in order, the readers together, with constant work each.
+/// lock. Returns whether the readers were served together, and the writers in order, with constant
+/// work each.
 fn queue_is_served(count: u64) -> bool {
     let mut pair = Pair::new(Tables::Large);
     let lock = |id| {
@@ -132,15 +133,18 @@ fn queue_is_served(count: u64) -> bool {
     assert_eq!(pair.ask(ClientOp::Wait, lock(0)), LeaderOp::Queued);
     assert!(pair.settle());
     (1..count).for_each(|id| assert_eq!(pair.ask(ClientOp::Wait, lock(id)), LeaderOp::Queued));
-    let mut next = 0;
-    while next < count {
+
+    let readers: Vec<u64> = (1..count).filter(|id| id % 3 != 0).collect();
+    let later_writers = (3..count).step_by(3).map(|id| Vec::from([id]));
+    for turn in [Vec::from([0]), readers].into_iter().chain(later_writers) {
+        while pair.leader.step() == More::Yes {}
         let granted: Vec<_> = core::iter::from_fn(|| pair.leader.poll_message(OTHER)).collect();
-        let end = next + if next % 3 == 0 { 1 } else { 2 };
-        if !granted.iter().map(|reply| reply.lock.owner.id).eq(next..end) {
+        if !granted.iter().map(|reply| reply.lock.owner.id).eq(turn.iter().copied()) {
             return false;
         }
-        (next..end).for_each(|id| assert_eq!(pair.ask(ClientOp::Unlock, lock(id)), LeaderOp::Done));
-        next = end;
+        for id in turn {
+            assert_eq!(pair.ask(ClientOp::Unlock, lock(id)), LeaderOp::Done);
+        }
     }
     pair.leader.evaluations() < 8 * count
 }
@@ -150,16 +154,38 @@ fn ten_thousand_waiters_are_served_in_order_with_constant_work_each() {
     assert!(queue_is_served(10_002));
 }
 
-/// Whether a reader that is queued behind a writer gets the lock when the writer is interrupted.
-fn cancel_wakes_next() -> bool {
+/// Whether a second reader gets the lock while a writer waits for the first.
+fn reader_passes_waiting_writer() -> bool {
     let mut pair = Pair::new(Tables::Large);
     let shared = FileLock { kind: Kind::Shared, ..byte(0, 10) };
     pair.call(USER, LockCommand::Try, shared);
-    pair.call(USER, LockCommand::Wait, owned(1, byte(0, 11)));
-    let writer = CallId(pair.calls);
-    assert_eq!(pair.call(USER, LockCommand::Wait, owned(2, shared)), None);
-    pair.mount.cancel(writer, true);
-    pair.settle() && pair.mount.held_count() == 2
+    assert_eq!(pair.call(USER, LockCommand::Wait, owned(1, byte(0, 11))), None);
+    pair.call(USER, LockCommand::Wait, owned(2, shared)) == Some(Outcome::Done)
+}
+
+#[test]
+fn waiting_writer_delays_no_reader() {
+    assert!(reader_passes_waiting_writer());
+}
+
+/// Whether all other readers get a lock that has become free, if the next of them is interrupted.
+fn cancel_wakes_next() -> bool {
+    let mut pair = Pair::new(Tables::Large);
+    let reader = |id| owned(id, FileLock { kind: Kind::Shared, ..byte(0, 0) });
+    pair.call(USER, LockCommand::Try, byte(9, 10));
+    pair.ask(ClientOp::Wait, byte(0, 0));
+    assert!(pair.settle());
+    let before_readers = pair.calls;
+    (1..=100).for_each(|id| assert_eq!(pair.ask(ClientOp::Wait, reader(id)), LeaderOp::Queued));
+
+    // One message grants only a few of them.
+    pair.ask(ClientOp::Unlock, byte(0, 0));
+    let granted = |pair: &Pair| pair.leader.held().filter(|it| it.kind == Kind::Shared).count();
+    let next = granted(&pair) as u64 + 1;
+    let cancel =
+        Message { what: ClientOp::Cancel, request: before_readers + next, lock: reader(next) };
+    assert_eq!(pair.leader.handle(OTHER, &cancel).unwrap().what, LeaderOp::Refused);
+    pair.settle() && granted(&pair) == 99
 }
 
 #[test]
@@ -345,7 +371,8 @@ fn many_locks_are_released_in_several_messages() {
 
 #[test]
 fn mutants_of_file_lock_limits_are_caught() {
-    let checks: [(Mutant, fn() -> bool); 4] = [
+    let checks: [(Mutant, fn() -> bool); 5] = [
+        (Mutant::WaiterHoldsReadersBack, reader_passes_waiting_writer),
         (Mutant::GrantWakesNoWaiter, || queue_is_served(30)),
         (Mutant::CancelWakesNoWaiter, cancel_wakes_next),
         (Mutant::SmallLeaderOverfilled, outlives_small_leader),

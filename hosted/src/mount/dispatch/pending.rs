@@ -10,6 +10,7 @@ use crate::mount::control::status::RequestTimer;
 use crate::mount::inbox::Inbox;
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request, WriteAt};
+use outrider_core::file_locks::FileLock;
 use outrider_core::format::Ino;
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,6 +32,8 @@ pub(super) struct Pending {
     pub(super) changed: Changed,
     /// Its copy, once it is submitted, if it can meet offline data or be restarted.
     pub(super) repeat: Option<Box<Repeat>>,
+    /// The file lock for which it waits.
+    pub(super) awaited_lock: Option<Box<FileLock>>,
     /// The copy of which it is a step.
     pub(super) copying: Option<Box<Copying>>,
     /// The sums of its transfer in progress, if that has asked for them.
@@ -52,6 +55,7 @@ impl Pending {
             tracked,
             changed,
             repeat: None,
+            awaited_lock: None,
             copying: None,
             sums: None,
             inbox: None,

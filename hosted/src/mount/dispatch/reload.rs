@@ -147,6 +147,15 @@ impl Dispatcher<Handle<MountNode>> {
                 _ => self.coherence.restore(record),
             }
         }
+
+        // These records come before those of their calls.
+        for record in &state.records {
+            if let Record::RepeatableLock { request: (_, lock), id } = *record
+                && let Some(pending) = locked(&self.pending).get_mut(&id)
+            {
+                pending.awaited_lock = Some(Box::new(lock));
+            }
+        }
     }
 
     fn expect_lock(&self, id: RequestId, thread: u32, has_signal: bool) {

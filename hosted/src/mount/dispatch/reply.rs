@@ -26,6 +26,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         op_buffer: Option<OpBuffer<PoolBuf>>,
         mut ttl: ReplyTtl,
     ) {
+        if result == Err(OpError::Deadlock) && self.reconsider_deadlock(id) {
+            return;
+        }
         let pending = locked(&self.pending).remove(&id);
         if self.finish_listing(id, result, op_buffer.as_ref()) {
             return op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf));

@@ -214,6 +214,31 @@ fn deadlock_across_hosts_returns_edeadlk() {
 }
 
 #[test]
+fn cycle_of_open_file_locks_waits_until_another_thread_breaks_it() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mounts, at) = two(&volume);
+    let files = at.each_ref().map(|at| open(at, "file"));
+    let set = |host: usize, kind, byte| {
+        fcntl(&files[host], FcntlArg::F_OFD_SETLKW(&span(kind, byte, 1))).map(drop)
+    };
+    set(0, libc::F_WRLCK, 0).unwrap();
+    set(1, libc::F_WRLCK, 1).unwrap();
+
+    thread::scope(|scope| {
+        let first = scope.spawn(|| set(0, libc::F_WRLCK, 1));
+        let second = scope.spawn(|| set(1, libc::F_WRLCK, 0));
+        thread::sleep(2 * HALF_SECOND);
+        set(0, libc::F_UNLCK, 0).unwrap();
+        set(1, libc::F_UNLCK, 1).unwrap();
+        assert_eq!([first.join().unwrap(), second.join().unwrap()], [Ok(()); 2]);
+    });
+    drop(files);
+    mounts.into_iter().for_each(Mount::stop);
+    server.stop();
+}
+
+#[test]
 fn locks_outlive_the_leader_but_not_their_mount() {
     use FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
     // The children of other tests would wait for the stopped mount when they close its files.
