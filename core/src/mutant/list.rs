@@ -170,6 +170,10 @@ with_paged_read_mutants! {
     LostLockIgnored,
     /// After a rejoin, a process that has lost a lock changes other files.
     LockHolderWrites,
+    /// After a lost lock, other processes change the locked file's project.
+    LostLockSparesProject,
+    /// After the loss of a lock outside any project, other processes of its user change files.
+    LostLockSparesUser,
     /// Pages are written back while a mapping of a lost file can store into them.
     LostPagesWritten,
     /// An fsync succeeds although the eviction has lost changes of its file.

@@ -9,7 +9,7 @@
 //!
 //! [`Rejoin`] stands between the platform and the client, under the client's lock. It starts no
 //! thread and makes no system call, so the simulator runs it unchanged. [`handles`] has the open
-//! files, and `routing` the decision for each request.
+//! files, `routing` the decision for each request, and `bars` the reach of a lost lock.
 //!
 //! # Invariants
 //!
@@ -18,7 +18,8 @@
 //! * While a lost file can be mapped writable, no page of its inode is written back, and the inode
 //!   is not opened for reading and writing. The kernel shares pages among all mappings, and writes
 //!   them back through any such handle.
-//! * While a file that held a lock is open, its holders change nothing: see [`RejoinPolicy`].
+//! * While a file that held a lock is open, nothing that may rely on the lock changes the volume:
+//!   see [`RejoinPolicy`].
 //! * The first fsync of an inode whose changes may be lost fails, and so does the first through
 //!   each handle that was open at the time.
 //! * No client serves a request before the kernel has dropped all that it cached under the last.
@@ -27,6 +28,7 @@
 //! * A mount that was refused, or is unmounting, does not rejoin.
 
 use super::{FileState, Usage};
+use bars::Bars;
 use handles::{Handles, after_eviction};
 use outrider_core::client::node::{Mount, MountState, Refusal};
 use outrider_core::client::op::{Answer, Handle, RequestId};
@@ -41,9 +43,12 @@ use routing::{Clearance, Held, Opening};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+mod bars;
 pub mod handles;
 mod reload;
 mod routing;
+
+pub use bars::Bar;
 
 /// The least time between two rejoins. It doubles with each, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -56,6 +61,8 @@ const STABLE: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RejoinPolicy {
     /// All but those that have had such a file open since before the rejoin, and their descendants.
+    /// No process changes the file's project. If it has none, the user that opened it changes
+    /// nothing.
     #[default]
     Auto,
     /// None.
@@ -78,6 +85,8 @@ pub enum Task {
     },
     /// Find out whether a thread holds a lost lock, then call [`Rejoin::resolve`].
     Inquire(Inquiry),
+    /// Log why changes are refused.
+    Explain(Bar),
     /// Repeat the requests that wait for offline data of this file: see [`Mount::poll_staged`].
     Retry(Ino),
     /// Drop the pages of deleted snapshots, then call [`Mount::snapshot_pages_dropped`].
@@ -152,9 +161,13 @@ pub struct Rejoin<'m> {
     /// The kernel's opens and lock requests that the client has.
     opening: BTreeMap<RequestId, Opening>,
     locking: BTreeMap<RequestId, (LockCommand, FileLock)>,
-    /// This module's own opens, and how many there have been.
+    /// This module's own opens.
     reopening: BTreeMap<RequestId, Handle>,
-    reopens: u64,
+    /// The number of requests that this module has made itself.
+    own_requests: u64,
+    bars: Bars,
+    /// This module's own requests for the projects that `bars` needs.
+    examining: BTreeMap<RequestId, Ino>,
     /// Detached files after this handle are still to be opened in the background.
     reopened_to: Option<Handle>,
     /// Invalidations with a lower number are an earlier client's.
@@ -183,7 +196,9 @@ impl<'m> Rejoin<'m> {
             opening: BTreeMap::new(),
             locking: BTreeMap::new(),
             reopening: BTreeMap::new(),
-            reopens: 0,
+            own_requests: 0,
+            bars: Bars::default(),
+            examining: BTreeMap::new(),
             reopened_to: Some(Handle(0)),
             first_invalidation: 0,
             rejoined_at: Instant(0),
@@ -347,6 +362,7 @@ impl<'m> Rejoin<'m> {
             }
             self.handles.insert(handle, file);
         }
+        self.bars = Bars::default();
         self.counters.evictions += 1;
         self.counters.inodes_lost += unsynced.len() as u64;
         self.unreported.extend(unsynced);

@@ -41,6 +41,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                     self.defer(self.coherence.drop_snapshot_pages(&kept, number));
                 }
                 Task::Retry(ino) => self.waiters.wake_file(ino),
+                Task::Explain(bar) => crate::sys::log::warn(&bar.to_string()),
                 Task::Inquire(inquiry) => {
                     let Some(this) = self.this.upgrade() else { return };
                     self.pool.run(move || {

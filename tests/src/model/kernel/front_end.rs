@@ -271,6 +271,7 @@ impl FrontEnd {
                 }
                 Task::DropSnapshotPages { .. } => unreachable!("no process reads a snapshot"),
                 Task::Retry(_) => unreachable!("no request waits for offline data"),
+                Task::Explain(_) => {}
                 Task::Inquire(inquiry) => {
                     let processes = &self.kernel.0.borrow().processes;
                     let is_holder =

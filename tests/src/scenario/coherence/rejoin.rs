@@ -5,9 +5,10 @@
 //!
 //! # Invariants
 //!
-//! * No call by path, and none through a read-only file without a lock, fails.
+//! * No call through a read-only file without a lock fails. Nor does one by path, unless it is a
+//!   change after a lost lock.
 //! * Nothing is written through a file or a mapping from before an eviction, and a program that
-//!   has lost its lock changes nothing.
+//!   has lost its lock changes nothing. Nor do the other programs, which have the same user.
 //! * What an fsync has acknowledged is never lost, and every host reads it.
 //! * A mount that has rejoined holds a lock for everything that its kernel has cached.
 //! * Every call ends, and no file is left open in a core or in the table of handles.
@@ -100,18 +101,25 @@ struct Machine {
     counters: Cell<RejoinCounters>,
     /// The number of evictions before the last client that has served requests.
     served: Cell<u64>,
+    /// While the host's locker has its lock, the number of evictions when it got that.
+    locked_after: Cell<Option<u64>>,
     lock_call: Cell<Option<LockCall>>,
 }
 
 impl Machine {
     fn new(host: HostId, policy: RejoinPolicy) -> Machine {
-        let (counters, served, lock_call) = Default::default();
+        let (counters, served, locked_after, lock_call) = Default::default();
         let state = Cell::new(MountState::Joining);
-        Machine { host, policy, state, counters, served, lock_call }
+        Machine { host, policy, state, counters, served, locked_after, lock_call }
     }
 
     fn evictions(&self) -> u64 {
         self.counters.get().evictions
+    }
+
+    /// While the locker has a file open whose lock is certainly lost, a number that identifies it.
+    fn lost_lock(&self) -> Option<u64> {
+        self.locked_after.get().filter(|evictions| *evictions < self.evictions())
     }
 
     async fn lock(&self, want: LockCommand, lock: FileLock) -> Result<(), OpError> {

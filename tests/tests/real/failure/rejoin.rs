@@ -299,6 +299,7 @@ fn lose_lock(options: &str) -> Option<(Rig, Program, Program)> {
     let mut rig = Rig::start(options)?;
     let (mut holder, other) = (Program::start(&rig.at), Program::start(&rig.at));
     holder.ok("put('lock', b''); put('data', b'old'); sync('.')");
+    holder.ok("os.chmod('.', 0o777); os.chmod('data', 0o666); sync('.'); sync('data')");
     holder.ok("lock = os.open('lock', O_RDONLY); fcntl.flock(lock, fcntl.LOCK_EX)");
     let loss = rig.evict(|| {}, |_| {});
     assert!(loss.contains("until they are closed: 1, of which 1 held locks"), "{loss}");
@@ -314,7 +315,7 @@ fn close_lock(rig: &Rig, holder: &mut Program) {
 }
 
 #[test]
-fn only_the_holder_of_a_lost_lock_and_its_children_cannot_write() {
+fn holder_of_a_lost_lock_its_children_and_its_user_cannot_write() {
     if !Need::Python.is_met() {
         return;
     }
@@ -325,6 +326,13 @@ fn only_the_holder_of_a_lost_lock_and_its_children_cannot_write() {
     // The child has not inherited the descriptor, and opening the file again does not help.
     holder.expect("sh('echo x > data') != 0, sh('flock lock rm data') != 0", "(True, True)");
     rig.mount.process.expect_line(&format!("process {} ", holder.process.id()));
+    other.expect("put('data', b'x')", "EIO");
+    rig.mount.process.expect_line("changes by user 0 fail with EIO");
+
+    // The holder cannot escape as another user, whose own programs go on.
+    holder.expect("os.seteuid(1000); os.mkdir('x')", "EIO");
+    holder.ok("os.seteuid(0)");
+    other.ok("os.setuid(1000)");
     other.expect("get('data'), sh('flock lock sh -c \"echo new > data\"')", "(b'old', 0)");
     other.ok("fcntl.flock(os.open('lock', O_RDONLY), fcntl.LOCK_EX); os.mkdir('dir')");
     assert!(rig.counter("mount.changes_refused") >= 5);
@@ -340,12 +348,40 @@ fn only_the_holder_of_a_lost_lock_and_its_children_cannot_write() {
 }
 
 #[test]
+fn lost_lock_in_a_project_stops_the_changes_in_that_project_alone() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    let Some(mut rig) = Rig::start("rw") else { return };
+    let (mut sidecar, mut service) = (Program::start(&rig.at), Program::start(&rig.at));
+    service.ok("os.makedirs('app/sub'); put('app/lock', b''); put('app/state', b'old')");
+    let enabled = Command::new(program()).args(["enable", "quotas"]).arg(&rig.at).output().unwrap();
+    assert!(enabled.status.success(), "{enabled:?}");
+    let mut limit = Command::new(program());
+    let limited = limit.args(["quota", "set", "--bytes=8M"]).arg(rig.at.join("app")).output();
+    assert!(limited.as_ref().unwrap().status.success(), "{limited:?}");
+    service.ok("sync('app/state'); sync('app'); sync('.')");
+    sidecar.ok("lock = os.open('app/lock', O_RDONLY); fcntl.flock(lock, fcntl.LOCK_EX)");
+
+    rig.evict(|| {}, |_| {});
+    for change in ["put('app/state', b'x')", "os.mkdir('app/sub/x')", "os.unlink('app/state')"] {
+        service.expect(change, "EIO");
+    }
+    rig.mount.process.expect_line("changes in project ");
+    service.ok("put('elsewhere', b'new')");
+    close_lock(&rig, &mut sidecar);
+    service.ok("put('app/state', b'new')");
+    drop((sidecar, service));
+    rig.finish();
+}
+
+#[test]
 fn rejoin_strict_refuses_all_changes_until_the_locked_file_is_closed() {
     if !Need::Python.is_met() {
         return;
     }
     let Some((rig, mut holder, mut other)) = lose_lock("rejoin=strict") else { return };
-    other.expect("put('data', b'new')", "EIO");
+    other.expect("os.setuid(1000); put('data', b'new')", "EIO");
     close_lock(&rig, &mut holder);
     other.ok("put('data', b'new')");
     drop((holder, other));

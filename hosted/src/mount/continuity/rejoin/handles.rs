@@ -34,21 +34,39 @@ pub struct Handles {
     /// The number of lost files.
     lost: u64,
     /// For each inode, its lost files that can be mapped writable, and those that held a lock.
-    mappable: Counts,
-    locked: Counts,
+    mappable: Counts<Ino>,
+    locked: Counts<Ino>,
+    /// The lost locks of programs, without those of the mount's own exports.
+    program_locks: Counts<LostLock>,
+    /// It increases whenever those change.
+    program_locks_version: u64,
     /// Has the files that a successor could not classify by their handles alone.
     crash_state: CrashState,
 }
 
-#[derive(Debug, Default)]
-struct Counts(BTreeMap<Ino, u64>);
+/// A file through which a program held a lock at an eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LostLock {
+    pub(super) ino: Ino,
+    /// The user that opened it.
+    pub(super) user: u32,
+}
 
-impl Counts {
-    fn change(&mut self, ino: Ino, by: i64) {
-        let count = self.0.entry(ino).or_default();
+#[derive(Debug)]
+struct Counts<K>(BTreeMap<K, u64>);
+
+impl<K> Default for Counts<K> {
+    fn default() -> Counts<K> {
+        Counts(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Copy> Counts<K> {
+    fn change(&mut self, key: K, by: i64) {
+        let count = self.0.entry(key).or_default();
         *count = count.strict_add_signed(by);
         if *count == 0 {
-            self.0.remove(&ino);
+            self.0.remove(&key);
         }
     }
 }
@@ -68,8 +86,17 @@ impl Handles {
 
     pub(super) fn save(&self, records: &mut Vec<Record>) {
         // A restore counts the files again.
-        let Handles { epoch, serial, ref files, lost: _, mappable: _, locked: _, crash_state: _ } =
-            *self;
+        let Handles {
+            epoch,
+            serial,
+            ref files,
+            lost: _,
+            mappable: _,
+            locked: _,
+            program_locks: _,
+            program_locks_version: _,
+            crash_state: _,
+        } = *self;
         records.push(Record::KernelHandles { epoch, serial });
         records.extend(files.iter().map(|(&handle, &file)| Record::OpenFile { handle, file }));
     }
@@ -177,6 +204,17 @@ impl Handles {
         self.locked.0.keys().copied()
     }
 
+    /// The first lost lock of a program after this one, or the first of all.
+    pub(super) fn next_program_lock(&self, after: Option<LostLock>) -> Option<LostLock> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.program_locks.0.range((start, Bound::Unbounded)).next().map(|(lock, _)| *lock)
+    }
+
+    /// A number that changes whenever the lost locks of programs do.
+    pub(super) fn program_locks_version(&self) -> u64 {
+        self.program_locks_version
+    }
+
     fn is_own(&self, handle: Handle) -> bool {
         handle.0 >> EPOCH_SHIFT == u64::from(self.epoch)
     }
@@ -189,6 +227,10 @@ impl Handles {
         }
         if held_lock {
             self.locked.change(file.ino, by);
+        }
+        if held_lock && file.has_locked {
+            self.program_locks.change(LostLock { ino: file.ino, user: file.user }, by);
+            self.program_locks_version += 1;
         }
     }
 }

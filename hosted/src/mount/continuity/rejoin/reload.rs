@@ -15,6 +15,7 @@ impl Rejoin<'_> {
             && self.tasks.is_empty()
             && self.opening.is_empty()
             && self.reopening.is_empty()
+            && self.examining.is_empty()
     }
 
     /// Whether it matters which processes hold lost locks. A successor could not tell them from
@@ -43,11 +44,13 @@ impl Rejoin<'_> {
             tasks: _,
             opening: _,
             reopening: _,
+            examining: _,
             paused_until: _,
             // These start again in the next program.
             policy: _,
             is_due: _,
-            reopens: _,
+            own_requests: _,
+            bars: _,
             reopened_to: _,
             first_invalidation: _,
             rejoined_at: _,

@@ -9,6 +9,7 @@
 //!   read, which the invalidation skips.
 //! * A release is never interrupted, because the kernel does not repeat it.
 
+use super::bars::{Judgement, NO_PROJECT, changed_inodes};
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
 use crate::mount::continuity::{FileState, NO_FILE, OpenFile, Usage};
 use crate::mount::dispatch::internal::is_internal;
@@ -25,6 +26,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::mutant;
 use outrider_hal::Instant;
+use std::collections::BTreeSet;
 
 /// Files that are reopened in the background at a time.
 const BACKGROUND_REOPENS: usize = 4;
@@ -220,6 +222,14 @@ impl<'m> Rejoin<'m> {
                 },
             }
         }
+
+        let mut needed = BTreeSet::new();
+        for held in self.held.values() {
+            if let Call::Op(request) = &held.call {
+                needed.extend(changed_inodes(&request.op));
+            }
+        }
+        self.bars.retain(|ino| needed.contains(&ino) || self.handles.has_lost_lock(ino));
     }
 
     /// Opens detached files before their first use, so that they can outlive their names.
@@ -248,7 +258,7 @@ impl<'m> Rejoin<'m> {
         let file = file_of(&mut request.op).map(|(ino, handle)| (ino, *handle));
         let route = match file {
             Some(file) => self.route_file(mount, now, &request, file),
-            None => self.route_path(id, &request, &mut clearance),
+            None => self.route_path(mount, now, id, &request, &mut clearance),
         };
         mutant!(CloneThroughLostHandle => let route = match (&request.op, route) {
             (Op::Clone(clone), Route::Answer(_)) => {
@@ -349,6 +359,8 @@ impl<'m> Rejoin<'m> {
     /// Routes an operation that has no handle.
     fn route_path(
         &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
         id: RequestId,
         request: &Request<&mut [u8]>,
         clearance: &mut Clearance,
@@ -374,7 +386,7 @@ impl<'m> Rejoin<'m> {
             _ if self.handles.lost_locks().len() == 0 => Route::Client(None),
             _ => {
                 mutant!(LockHolderWrites => return Route::Client(None));
-                self.route_after_lost_lock(id, request, clearance)
+                self.route_after_lost_lock(mount, now, id, request, clearance)
             }
         }
     }
@@ -383,6 +395,8 @@ impl<'m> Rejoin<'m> {
     /// the rejoin, and passed it then.
     fn route_after_lost_lock(
         &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
         id: RequestId,
         request: &Request<&mut [u8]>,
         clearance: &mut Clearance,
@@ -393,6 +407,9 @@ impl<'m> Rejoin<'m> {
         let opens = if let Op::Open { ino, .. } = op { Some(*ino) } else { None };
         let opens = opens.filter(|ino| self.handles.has_lost_lock(*ino));
         match (self.policy, *clearance) {
+            (RejoinPolicy::Auto, Clearance::Granted) if changes => {
+                self.route_by_bars(mount, now, request)
+            }
             (RejoinPolicy::Always, _) | (RejoinPolicy::Auto, Clearance::Granted) => {
                 Route::Client(None)
             }
@@ -417,6 +434,60 @@ impl<'m> Rejoin<'m> {
         }
     }
 
+    /// Routes a change by a process that holds no lost lock itself.
+    fn route_by_bars(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        request: &Request<&mut [u8]>,
+    ) -> Route {
+        match self.bars.judge(&self.handles, request.caller.uid, &request.op) {
+            Judgement::Free => Route::Client(None),
+            Judgement::Barred(bar) => {
+                if self.bars.is_first_refusal(bar) {
+                    self.tasks.push_back(Task::Explain(bar));
+                }
+                self.counters.changes_refused += 1;
+                FAIL
+            }
+            Judgement::Needs(_) if !accepts_requests(mount) => FAIL,
+            Judgement::Needs(ino) => {
+                // Without a slot, this is repeated when a request has ended.
+                if !self.examining.values().any(|other| *other == ino)
+                    && let Some(id) = self.submit_own(mount, now, 0, Op::Getattr { ino })
+                {
+                    self.examining.insert(id, ino);
+                }
+                Route::Hold
+            }
+        }
+    }
+
+    /// Submits a request of this module's, without a check of permissions. `None` if it is rejected.
+    fn submit_own(
+        &mut self,
+        mount: &mut Mount<'m>,
+        now: Instant,
+        user: u32,
+        op: Op,
+    ) -> Option<RequestId> {
+        let id = RequestId(OWN_IDS + 2 * self.own_requests);
+        let caller = Caller::checked(user, 0, 0);
+        mount.submit(now, id, Request { caller, now: Time::default(), op, buffer: None }).ok()?;
+        self.own_requests += 1;
+        Some(id)
+    }
+
+    fn on_examined(&mut self, ino: Ino, result: Result<Reply, OpError>) {
+        self.is_due = true;
+        match result {
+            _ if self.is_between_clients() => {}
+            Ok(Reply::Attr(attr)) => self.bars.learn(ino, attr.project),
+            // The inode is gone or unreadable, so no change of it can succeed either.
+            Ok(_) | Err(_) => self.bars.learn(ino, NO_PROJECT),
+        }
+    }
+
     /// Has the client open a detached file. Returns whether it accepted that.
     fn reopen(
         &mut self,
@@ -432,22 +503,19 @@ impl<'m> Rejoin<'m> {
             Usage::Read | Usage::Write | Usage::ReadWrite => Op::Open { ino: file.ino, how },
         };
         // The permission was checked at the first open.
-        let caller = Caller::checked(file.user, 0, 0);
-        let id = RequestId(OWN_IDS + 2 * self.reopens);
-        let request = Request { caller, now: Time::default(), op, buffer: None };
-        let is_accepted = mount.submit(now, id, request).is_ok();
-        if is_accepted {
-            self.reopens += 1;
-            self.reopening.insert(id, handle);
-            self.handles.update(handle, |file| file.state = FileState::Reopening);
-        }
-        is_accepted
+        let Some(id) = self.submit_own(mount, now, file.user, op) else { return false };
+        self.reopening.insert(id, handle);
+        self.handles.update(handle, |file| file.state = FileState::Reopening);
+        true
     }
 
     /// Takes back a request from the evicted client.
     fn on_aborted(&mut self, id: RequestId, mut request: Request<&'m mut [u8]>) {
         if let Some(handle) = self.reopening.remove(&id) {
             return self.on_reopened(handle, Err(OpError::Io));
+        }
+        if let Some(ino) = self.examining.remove(&id) {
+            return self.on_examined(ino, Err(OpError::Io));
         }
         if is_release(&request.op) {
             return self.answer(id, Call::Op(request), Ok(Reply::Empty));
@@ -476,6 +544,10 @@ impl<'m> Rejoin<'m> {
     fn on_done(&mut self, id: RequestId, result: &mut Result<Reply, OpError>) -> bool {
         if let Some(handle) = self.reopening.remove(&id) {
             self.on_reopened(handle, *result);
+            return false;
+        }
+        if let Some(ino) = self.examining.remove(&id) {
+            self.on_examined(ino, *result);
             return false;
         }
         if let Some((want, lock)) = self.locking.remove(&id)

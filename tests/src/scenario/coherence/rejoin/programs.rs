@@ -129,12 +129,18 @@ impl Program {
     /// Opens a file. `None` if a lost file is a reason to refuse that.
     async fn open(&self, ino: Ino, access: OpenAccess) -> Checked<Option<Descriptor>> {
         let before = self.machine.evictions();
+        let lost_lock = self.machine.lost_lock();
         let how = OpenHow::new(access);
         let result = self.call(Op::Open { ino, how }, &[]).await.map(|done| done.reply);
         let evictions = [before, self.machine.evictions()];
         let is_strict = self.machine.policy == RejoinPolicy::Strict;
-        let may_fail = access == OpenAccess::ReadWrite || access.writes() && is_strict;
+        let may_be_barred = is_strict || self.machine.counters.get().locks_lost > 0;
+        let may_fail = access == OpenAccess::ReadWrite || access.writes() && may_be_barred;
+        let is_barred = lost_lock.is_some() && lost_lock == self.machine.lost_lock();
         match result {
+            Ok(_) if access.writes() && is_barred => {
+                Err(format!("{ino:?} is opened for {access:?} while a lock is lost"))
+            }
             Ok(Reply::Opened(handle)) => Ok(Some(Descriptor { ino, handle, evictions })),
             Err(OpError::Io) if may_fail && evictions[1] > 0 => Ok(None),
             result => Err(format!("opening {ino:?} for {access:?} gives {result:?}")),
@@ -335,6 +341,7 @@ impl Program {
                 return Err(format!("flock gives {locked:?}"));
             }
             let held = Descriptor { evictions: [self.machine.evictions(); 2], ..file };
+            self.machine.locked_after.set(locked.ok().map(|()| self.machine.evictions()));
             for _ in 0..self.rng.within(2..=12) {
                 if locked.is_err() || !self.pause(400).await {
                     break;
@@ -346,6 +353,7 @@ impl Program {
                 };
                 self.unless_lost(held, op, &[]).await?;
             }
+            self.machine.locked_after.set(None);
             self.close(file).await?;
             self.process.set_has_lock_file(false);
         }
