@@ -154,7 +154,7 @@ def read_nfs_snapshots(victim: Guest, other: Guest, fail: Failover) -> None:
     """The steps of that incident. The client's host takes the snapshots, through its own mount."""
     start_nfs(victim, other)
 
-    def snapshot(name: str, text: str, options: str = "") -> None:
+    def snapshot(name: str, text: str, options: str = "--public") -> None:
         other.sh(f"""echo {text} > /mnt/made/file
             outrider snapshot create {MOUNT} {name} --at {MOUNT}/export {options}""")
 

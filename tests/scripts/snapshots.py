@@ -57,8 +57,8 @@ shadow:format = auto-%Y-%m-%d-%H
 
 
 def create(mount: Host, name: object) -> None:
-    """Creates a snapshot."""
-    run(*mount.command("snapshot", "create", mount.at, name))
+    """Creates a snapshot that users can read."""
+    run(*mount.command("snapshot", "create", "--public", mount.at, name))
 
 
 @contextlib.contextmanager

@@ -72,7 +72,7 @@ scrub:
 autoSnapshots:
   enabled: false
   # Its arguments, such as --hourly=48. They change the schedule that is stored on the volume. An
-  # omitted one never shortens the history, and only --public ends --private.
+  # omitted one never shortens the history. Only with --public can pods read the snapshots.
   options: []
 
 # VolumeSnapshots, and claims that are cloned from them or from other claims.

@@ -115,7 +115,7 @@ pub(crate) struct Rules {
 
 impl Rules {
     pub(crate) const DEFAULT: Rules =
-        Rules { hourly: 24, daily: 14, min_free: MinFree::Share(50_000), is_private: false };
+        Rules { hourly: 24, daily: 14, min_free: MinFree::Share(50_000), is_private: true };
 
     /// The hours in which one snapshot is created.
     pub(crate) fn period_hours(self) -> i64 {
@@ -151,11 +151,11 @@ impl Rules {
     }
 }
 
+/// Shows the options that decide what is kept.
 impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Rules { hourly, daily, min_free, is_private } = *self;
-        let private = if is_private { " --private" } else { "" };
-        write!(f, "--hourly {hourly} --daily {daily} --min-free {min_free}{private}")
+        let Rules { hourly, daily, min_free, .. } = *self;
+        write!(f, "--hourly {hourly} --daily {daily} --min-free {min_free}")
     }
 }
 
@@ -281,7 +281,9 @@ impl Schedule {
             return "none".to_owned();
         }
 
-        let mut text = self.rules().to_string();
+        let rules = self.rules();
+        let readers = if rules.is_private { "--private" } else { "--public" };
+        let mut text = format!("{rules} {readers}");
         let mut paths = Paths::new(device);
         for dir in self.views() {
             let path = paths.of(dir).map_or_else(|| format!("(inode {})", dir.0), plain);

@@ -1,9 +1,13 @@
 //! What this host can find out about a volume and its mounts.
 
 use super::queries::{self, Answer, LOCAL_TIMEOUT, Query, VOLUME_TIMEOUT};
+use crate::admin::snapshots::is_ready;
+use crate::admin::snapshots::schedule::Schedule;
 use crate::daemon::fence::start_obstacle;
 use crate::daemon::mount::existing::option_list;
+use crate::failure::Failure;
 use crate::volume::exclusive::holders::{device_number, servers_of};
+use crate::volume::reader::Volume;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
 use outrider_hosted::platform::layers::{Hazard, hazards};
@@ -63,6 +67,27 @@ impl Mount {
     }
 }
 
+/// The snapshots that users can read.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PublicSnapshots {
+    pub(super) names: Vec<String>,
+    /// The schedule creates more of them.
+    pub(super) is_scheduled: bool,
+}
+
+impl PublicSnapshots {
+    fn read(device: &Path) -> Result<PublicSnapshots, Failure> {
+        let volume = Volume::open(device)?;
+        let all = volume.snapshots(&volume.newest_root()?)?;
+        let public = all.iter().filter(|it| is_ready(it) && !it.spec.is_private);
+
+        Ok(PublicSnapshots {
+            names: public.map(|it| it.spec.name.as_str().to_owned()).collect(),
+            is_scheduled: !Schedule::read(&volume)?.rules().is_private,
+        })
+    }
+}
+
 /// The facts about one volume.
 #[derive(Debug)]
 pub(super) struct Facts {
@@ -75,6 +100,8 @@ pub(super) struct Facts {
     pub(super) status: Answer,
     pub(super) super_block: Answer,
     pub(super) reservations: Answer,
+    /// `None` if the device cannot be read in time.
+    pub(super) public_snapshots: Option<PublicSnapshots>,
     /// `None` if the volume is not on a block device.
     pub(super) write_delay: Option<WriteDelay>,
     /// Likewise.
@@ -94,6 +121,8 @@ impl Facts {
             start(&["print"], &["super"]),
             start(&["reserve", "status"], &[]),
         ];
+        let path = device.clone();
+        let public_snapshots = with_timeout(LOCAL_TIMEOUT, move || PublicSnapshots::read(&path));
         let (name, table) = (device.display().to_string(), table.to_vec());
         let local = with_timeout(LOCAL_TIMEOUT, move || {
             let programs = servers_of(&device).iter().map(FencingProgram::of).collect();
@@ -129,6 +158,7 @@ impl Facts {
             status,
             super_block,
             reservations,
+            public_snapshots: public_snapshots.ok().and_then(Result::ok),
             write_delay,
             hazards,
             fencing_programs,

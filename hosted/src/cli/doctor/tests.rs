@@ -40,6 +40,7 @@ fn facts() -> Facts {
         status: Ok(status(&Value::Null)),
         super_block: Ok(json!({ "super": { "limits": { "io_lifetime_ms": 60_000 } } })),
         reservations: Ok(reservations("off", None, false)),
+        public_snapshots: None,
         is_denied: false,
         is_partial: false,
         write_delay: None,

@@ -8,6 +8,7 @@ use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use outrider_hosted::platform::layers::{Hazard, OPAQUE_REMEDY, REMEDY};
+use outrider_hosted::sys::escape::plain;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The remarks on one volume.
@@ -37,7 +38,10 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
     remarks.extend(facts.hazards.as_deref().map(layers).unwrap_or_default());
     remarks.extend(advice(status));
-    remarks.extend(snapdir(facts, status));
+    if status.has_feature("snapshots") {
+        remarks.push(snapshots(facts));
+        remarks.extend(snapdir(facts));
+    }
     remarks.extend(duplicate_machine_id(status));
     remarks
 }
@@ -79,15 +83,47 @@ fn layers(hazards: &[Hazard]) -> Vec<Remark> {
     hazards.iter().map(remark).collect()
 }
 
-fn snapdir(facts: &Facts, status: &Status) -> impl Iterator<Item = Remark> {
-    let has_snapshots = status.has_feature("snapshots");
-    let exported = facts.mounts.iter().filter(move |it| has_snapshots && it.has_ganesha);
-    let open =
+fn snapshots(facts: &Facts) -> Remark {
+    let Some(public) = &facts.public_snapshots else {
+        let finding = "The list of snapshots cannot be read.";
+        return Level::Unknown.remark("snapshots", finding, "Repeat the command as root.");
+    };
+
+    let mut findings = Vec::new();
+    let mut remedies = Vec::new();
+    if !public.names.is_empty() {
+        findings.push(format!("These snapshots are public: {}.", plain(public.names.join(", "))));
+        remedies.push("delete them with `outrider snapshot delete`");
+    }
+    if public.is_scheduled {
+        findings.push("The schedule creates public snapshots.".to_owned());
+        remedies.push("give `outrider snapshot auto` the option `--private`");
+    }
+    if findings.is_empty() {
+        return Remark::ok("snapshots", "Only administrators can read the snapshots.");
+    }
+
+    let finding = format!(
+        "{} Users can read a file in them after they have lost the right to it.",
+        findings.join(" ")
+    );
+    let remedy = format!("If that is not wanted, {}.", remedies.join(", and "));
+    Level::Note.remark("snapshots", &finding, &remedy)
+}
+
+/// One private snapshot closes `.snapshots` to the users of a service that reads as root.
+fn snapdir(facts: &Facts) -> impl Iterator<Item = Remark> {
+    let has_public = facts.public_snapshots.as_ref().is_some_and(|it| !it.names.is_empty());
+    let exported = facts.mounts.iter().filter(move |it| has_public && it.has_ganesha);
+    let showing_all =
         exported.filter(|it| it.options().is_some_and(|it| it.snapshots == ShownSnapshots::All));
-    open.map(|it| {
-        let finding =
-            format!("nfs-ganesha exports {}, and its users can read private snapshots.", it.path);
-        Level::Warning.remark("snapdir", &finding, "Mount it again with `-o snapdir=public`.")
+
+    showing_all.map(|it| {
+        let finding = format!(
+            "nfs-ganesha exports {}, and serves no public snapshot while a private one exists.",
+            it.path
+        );
+        Level::Note.remark("snapdir", &finding, "Mount it again with `-o snapdir=public`.")
     })
 }
 

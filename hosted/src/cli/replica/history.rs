@@ -268,7 +268,7 @@ fn parse_rules(text: &str) -> Option<Rules> {
         hourly: hourly.parse().ok()?,
         daily: daily.parse().ok()?,
         min_free: MinFree::parse(min_free).ok()?,
-        is_private: false,
+        ..Rules::DEFAULT
     })
 }
 

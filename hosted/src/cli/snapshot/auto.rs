@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * An omitted option never shortens the history, or makes snapshots public.
+//! * An omitted option never shortens the history, or changes who may read new snapshots.
 //! * A command that fails does not change the schedule, or expire what that keeps.
 //! * No user can stop the schedule by changing a directory.
 
@@ -44,9 +44,6 @@ pub(super) struct Options {
     min_free: Option<MinFree>,
     #[command(flatten)]
     how: create::Options,
-    /// Make new snapshots readable as their files are, after a schedule with --private.
-    #[arg(long, conflicts_with = "private")]
-    public: bool,
     /// Remove this directory from the schedule.
     #[arg(long, value_name = "DIR")]
     no_at: Vec<PathBuf>,
@@ -154,7 +151,7 @@ impl Options {
             hourly,
             daily: self.daily.unwrap_or(daily.max(base.daily.min(u8::MAX - hourly))),
             min_free: self.min_free.unwrap_or(least),
-            is_private: self.how.private || stored.is_private && !self.public,
+            is_private: self.how.private || stored.is_private && !self.how.public,
         }
     }
 
@@ -182,9 +179,9 @@ impl Options {
         if self.min_free.is_none() {
             compare("--min-free", rules.min_free.to_string(), usual.min_free.to_string());
         }
-        if rules.is_private && !self.how.private {
-            kept.push("--private".to_owned());
-            defaults.push("--public".to_owned());
+        if !rules.is_private && !self.how.public {
+            kept.push("--public".to_owned());
+            defaults.push("--private".to_owned());
         }
         if kept.is_empty() {
             return None;

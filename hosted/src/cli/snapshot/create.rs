@@ -24,8 +24,12 @@ pub(super) struct Options {
     /// a share. Up to 31 times.
     #[arg(long, value_name = "DIR")]
     at: Vec<PathBuf>,
-    /// Only the hosts' administrators may read it: no other user or container. A service that
-    /// reads as root for others needs a mount with -o snapdir=public.
+    /// Let users read it, with the permissions that its files have now. A later chmod, move or
+    /// deletion then takes no file from them.
+    #[arg(long, conflicts_with = "private")]
+    pub(super) public: bool,
+    /// Only the hosts' administrators may read it: no other user or container. This is the default,
+    /// except in a schedule that is stored as public.
     #[arg(long)]
     pub(super) private: bool,
     /// The longest pause of the writers in each attempt: seconds, or a number with a unit.
@@ -39,7 +43,7 @@ impl Options {
         let (mut snapshots, name) = named.open()?;
         let views = self.views(&snapshots, Err)?;
         let token = u64::from_le_bytes(random()?);
-        if !create(&mut snapshots, (name, token), &views, self.private, self.timeout)? {
+        if !create(&mut snapshots, (name, token), &views, !self.public, self.timeout)? {
             return Err(Failure::new(format!(
                 "the snapshot {name:?} exists already; choose another name, or delete it"
             )));

@@ -4,6 +4,7 @@ use super::site;
 use crate::cli::closed::{AS_NFSD, OTHERS};
 use crate::clones::shares;
 use crate::needs::Need;
+use crate::process::until;
 use outrider_api::{self as api, Error};
 use rustix::fs::Dir;
 use std::fs::File;
@@ -17,7 +18,7 @@ fn snapshot_is_read_only_and_a_user_restores_from_it_by_cloning() {
     let Some(site) = site() else { return };
     let (sub, _) = site.volume.mount_with("sub", "subdir=dir");
     site.sh("echo old >one/dir/small; install -m 600 good one/secret; install /bin/true one/plain
-        install -m 4755 /bin/true one/setid; $O snapshot create one s --at sub
+        install -m 4755 /bin/true one/setid; $O snapshot create one s --public --at sub
         echo new 1<>two/dir/small; chmod 644 two/secret; ln -s two/.snapshots/s s");
     assert_eq!(site.sh("ls -A sub; cat sub/.snapshots/s/small"), "a\nsmall\nold\n");
     site.sh(&format!(
@@ -79,7 +80,7 @@ fn open_listing_and_file_outlast_a_reload_and_follow_a_deletion() {
 #[test]
 fn private_snapshot_refuses_others_whatever_the_kernel_has_cached() {
     let Some(site) = Need::Python.is_met().then(site).flatten() else { return };
-    site.sh("$O snapshot create one open; $O snapshot create one --private own
+    site.sh("$O snapshot create one --public open; $O snapshot create one own
         ls -lR one/.snapshots one/.snapshots; cmp good one/.snapshots/own/dir/a");
     for other in OTHERS {
         assert_eq!(site.sh(&format!("{other} ls one/.snapshots")), "open\n");
@@ -88,6 +89,47 @@ fn private_snapshot_refuses_others_whatever_the_kernel_has_cached() {
     }
     site.sh(&format!("{AS_NFSD} one/.snapshots/open/dir/a"));
     site.fails(&format!("{AS_NFSD} one/.snapshots/own/dir/a"), "Permission denied");
+    site.finish();
+}
+
+#[test]
+fn revoked_right_lasts_only_in_a_snapshot_that_was_made_public() {
+    let Some(site) = site() else { return };
+    site.sh("$O snapshot create one manual; $O snapshot auto one; chmod 600 one/dir/a");
+    for name in site.sh("ls two/.snapshots").lines() {
+        site.fails(&format!("{USER} cat two/.snapshots/{name}/dir/a"), "Permission denied");
+    }
+
+    // A schedule that is stored as public stays so.
+    site.sh("$O snapshot auto one --public; $O snapshot prune one --prefix auto --keep 0
+        chmod 644 one/dir/a; $O snapshot auto one; chmod 600 one/dir/a");
+    site.sh(&format!("{USER} sh -c 'cmp good two/.snapshots/auto-*/dir/a'"));
+
+    let doctor = || site.sh("$O doctor --json volume || :");
+    let said = until("doctor answers", || Some(doctor()).filter(|it| it.contains("are public")));
+    assert!(
+        said.contains("are public: auto-") && said.contains("schedule creates public"),
+        "{said}"
+    );
+    site.finish();
+}
+
+#[test]
+fn root_sees_privacy_in_the_mode_while_users_read_public_snapshots() {
+    const ROUNDS: usize = 300;
+    let Some(site) = site() else { return };
+    site.sh("chmod 751 one; $O snapshot create one open --public");
+    assert_eq!(site.sh("stat -c %a two/.snapshots"), "555\n");
+    site.sh("$O snapshot create one own");
+    assert_eq!(site.sh("stat -c %a two/.snapshots two/.snapshots/own"), "700\n751\n");
+
+    // The kernel must not check the user against the mode that it has just shown to root.
+    let modes = site.sh(&format!(
+        "while [ ! -e done ]; do stat -c %a $(yes two/.snapshots | head -50); done | sort -u &
+        trap 'touch done; wait' EXIT
+        {USER} head -qc0 $(yes two/.snapshots/open/dir/a | head -{ROUNDS})"
+    ));
+    assert_eq!(modes, "700\n");
     site.finish();
 }
 

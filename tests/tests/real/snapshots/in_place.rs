@@ -67,7 +67,7 @@ fn user_needs_no_room_for_unchanged_files_and_offline_ones_stay() {
     let Some(site) = site() else { return };
     site.sh("cd one/dir; echo 1 | tee b staged offline; chown -R 9:9 .; cp b ../../copy
         for it in staged offline; do $O release -V $($O seal $it) $it; done
-        $O quota set --user 9 --bytes 3M .; $O snapshot create . s
+        $O quota set --user 9 --bytes 3M .; $O snapshot create . s --public
         $O stage -V $($O seal staged) ../../copy staged");
     site.fails(&format!("$O {EXCHANGE}"), "--in-place");
     for program in [AS_USER, "$O"] {
@@ -101,7 +101,7 @@ fn symlink_that_replaces_a_directory_during_the_rollback_is_not_followed() {
 #[test]
 fn failed_rollback_of_one_file_changes_nothing_or_leaves_a_clone() {
     let Some(site) = site() else { return };
-    site.sh("cp /bin/sh one/dir; chown -R 9:9 one/dir; $O snapshot create one s
+    site.sh("cp /bin/sh one/dir; chown -R 9:9 one/dir; $O snapshot create one s --public
         echo new >one/dir/a; echo >>one/dir/sh; $O quota set --user 9 --bytes 1M one");
     let roll_back = |it| format!("clone --replace --in-place one/.snapshots/s/dir/{it} one/dir/");
     site.fails(&format!("one/dir/sh -c '$O {}; exit'", roll_back("sh")), "Text file busy");

@@ -12,7 +12,7 @@ fn mounted_snapshot_has_the_live_numbers_and_is_held() {
     // find takes the numbers from the listing.
     let numbers = |at| site.sh(&format!("cd {at}; find . -printf '%i %p\n'; stat -c %i . dir/a"));
     let live = numbers("one");
-    site.sh("mkdir snap; $O snapshot create one s; $O snapshot create one t; rm one/dir/a
+    site.sh("mkdir snap; $O snapshot create one s --public; $O snapshot create one t; rm one/dir/a
         mkdir one/.outrider-snapshot; $O snapshot mount two s snap");
     assert_eq!(numbers("snap"), live);
     let device = site.sh("stat -c %d snap");
@@ -56,7 +56,7 @@ fn mounted_snapshot_stays_private_and_within_the_subdirectory() {
 #[test]
 fn snapdir_hides_snapshots_from_root_and_doctor_asks_for_it() {
     let Some(site) = site() else { return };
-    site.sh("$O snapshot create one s; $O snapshot create one secret --private");
+    site.sh("$O snapshot create one s --public; $O snapshot create one secret");
     let [public, none] =
         ["public", "none"].map(|it| site.volume.mount_with(it, &format!("snapdir={it}")).0);
     assert_eq!(site.sh("$O reload public >&2; ls public/.snapshots"), "s\n");

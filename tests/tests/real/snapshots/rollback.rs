@@ -157,7 +157,8 @@ fn user_clones_and_replaces_read_only_directories() {
     let Some(site) = site() else { return };
     site.sh(&format!(
         "mkdir -p one/dir/own/sub; chown -R 9:9 one/dir/own; chmod -R 555 one/dir/own
-        {AS_USER} clone -r one/dir/own one/dir/copy; $O snapshot create one s --at one/dir/own
+        {AS_USER} clone -r one/dir/own one/dir/copy
+        $O snapshot create one s --public --at one/dir/own
         chmod 755 one/dir/own
         for it in own copy; do
             {AS_USER} clone -r --replace one/.snapshots/s/dir/$it one/dir/$it
@@ -170,10 +171,9 @@ fn user_clones_and_replaces_read_only_directories() {
 #[test]
 fn user_rolls_back_without_gaining_set_id_files() {
     let Some(site) = site() else { return };
-    site.sh(
-        "mkdir -p one/dir/own/sub; install -m 4755 good one/dir/own/sub/a
-        chown 9:9 one/dir/own one/dir/own/sub; chmod 555 one/dir/own/sub; $O snapshot create one s",
-    );
+    site.sh("mkdir -p one/dir/own/sub; install -m 4755 good one/dir/own/sub/a
+        chown 9:9 one/dir/own one/dir/own/sub; chmod 555 one/dir/own/sub
+        $O snapshot create one s --public");
     site.sh(&format!("{AS_USER} clone -r --replace one/.snapshots/s/dir/own one/dir/own"));
     assert_eq!(site.sh("cd two/dir; ls -A; stat -c '%a %u' own/sub/a"), "a\nown\n755 9\n");
     assert!(shares(&site, ["one/dir/own/sub/a", "one/.snapshots/s/dir/own/sub/a"], 0));

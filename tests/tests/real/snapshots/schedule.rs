@@ -33,7 +33,7 @@ fn only_options_without_once_change_the_schedule() {
     assert_eq!(schedule(&site), all);
     assert_eq!(compare(&["snapshot", "list"], &site.path("one"), &[])["schedule"]["daily"], 30);
     site.sh("$O snapshot auto one --hourly 0 --no-at one/dir 2>&1 |
-        grep 'keeps --daily 30 --min-free 9MiB --private; .* --daily 14 --min-free 5% --public$'
+        grep 'keeps --daily 30 --min-free 9MiB; .* --daily 14 --min-free 5%$'
         $O snapshot auto one");
     assert_eq!(schedule(&site), "--hourly 0 --daily 30 --min-free 9MiB --private --at /other");
     assert!(old(&site).starts_with("10-00 11-00"));
@@ -43,7 +43,9 @@ fn only_options_without_once_change_the_schedule() {
     site.sh("$O snapshot auto one --hourly 0 --daily 240 --no-run
         $O snapshot auto one --min-free 1M --no-run
         $O snapshot auto one --hourly 0 --daily 14 --min-free 5 --public --no-run");
-    assert_eq!(schedule(&site), "--hourly 0 --daily 14 --min-free 5% --at /other");
+    assert_eq!(schedule(&site), "--hourly 0 --daily 14 --min-free 5% --public --at /other");
+    site.sh("$O snapshot auto one --daily 14 --no-run 2>&1 | grep 'keeps --public; .* --private$'
+        $O snapshot auto one --hourly 0 --no-run");
     assert!(old(&site).starts_with("10-00 11-00"));
     site.sh("$O snapshot auto one; $O snapshot auto --off one");
     assert_eq!((&old(&site)[..5], &schedule(&site)[..]), ("14-00", ""));
@@ -133,7 +135,7 @@ fn lost_schedule_comes_back_and_deleted_directories_leave_it() {
     site.sh("rmdir one/gone; $O snapshot create one s
         $O snapshot auto one --no-at one/gone 2>&1 | grep 'was deleted'
         $O snapshot prune one --prefix auto --keep 0
-        $O snapshot auto one --min-free 2% 2>&1 | grep 'keeps --daily 90 --private;'
+        $O snapshot auto one --min-free 2% 2>&1 | grep 'keeps --daily 90;'
         $O snapshot list one | grep '^auto.*private'");
     assert_eq!(schedule(&site), "--hourly 24 --daily 90 --min-free 2% --private");
     site.sh("cd one; mkdir $(seq 32); $O snapshot auto . $(seq -f --at=%g 31)

@@ -9,7 +9,8 @@ fn root_follows_only_its_own_symlinks_and_sources_stay_in_their_snapshots() {
     site.sh("mkdir at; ln -s one/user outside; cd one; mkdir -p dir/sub ann/roots safe
         ln -s dir user; ln -s user chain; ln -s . dir/public; ln -s ../../dir ann/roots/link
         for it in ann safe; do ln -s ../dir $it/link; done; chown -h 9 user ann
-        ln -s $PWD/dir absolute; ln -s ../../dir up; ln -s loop loop; $O snapshot create . s");
+        ln -s $PWD/dir absolute; ln -s ../../dir up; ln -s loop loop
+        $O snapshot create . s --public");
     let refused = |it: &str| site.fails(&format!("$O {it}"), "symlink that a user may have made");
     for link in
         ["chain", "dir/public", "ann/link", "ann/roots/link", ".snapshots/s/user", "../outside"]
