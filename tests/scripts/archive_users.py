@@ -117,9 +117,10 @@ def versions():
             os.close(typed)
             return done.returncode, done.stdout
 
-        assert prune(b"\n", "--keep=6m") == (1, "")
-        assert "last 6 minutes stay" in prune(b"y\n", "--keep=6m")[1]
-        assert prune(b"\n", "--keep=6m", "--yes")[0] == 0
+        assert prune(b"y\n", "--keep=6m", "--yes")[0] != 0
+        assert prune(b"\n", "--keep=6min") == (1, "")
+        assert "last 6 minutes stay" in prune(b"y\n", "--keep=6min")[1]
+        assert prune(b"\n", "--keep=6min", "--yes")[0] == 0
         (oldest,) = re.findall("last 30 days stay; the oldest is of (.*)", prune(b"\n")[1])
         site.archive("restore", mount.at, f"--at={oldest}", "--to", site.dir / "dir", codes=(0, 3))
         site.check("volume", [agent, mount, *servers])

@@ -9,7 +9,7 @@
 
 use crate::xattr::{PID_XATTR, UNCHECKED_XATTR_PREFIX, try_value};
 use outrider_core::format::Ino;
-use outrider_core::format::snapshots::InoKind;
+pub use outrider_core::format::snapshots::{DIRECTORY_NAME as SNAPSHOTS_DIRECTORY, InoKind};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use rustix::process::geteuid;

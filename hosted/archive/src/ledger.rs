@@ -10,7 +10,8 @@
 //! * A copy is [expired](Fate::Expired) only on proof: catalogs that are older than the retention
 //!   time have retired all its holders, no kept catalog and no file names it, and none of its files
 //!   has offline data that lacks a copy.
-//! * A catalog is that old only if the [`Retention`] holds by two independent measures.
+//! * A catalog is that old only if the [`Retention`] holds by two independent measures, and no
+//!   [snapshot](crate::snapshots) is older than the catalog.
 //! * A copy that no catalog has ever named was never released. It is expired once it can no longer
 //!   get a record, unless a catalog that could have named it is missing.
 
@@ -29,17 +30,20 @@ use indicatif::ProgressBar;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-/// The states to keep: those that either field asks for.
+/// The states to keep: those that any field asks for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retention {
     /// Those of this recent time, as the agents have measured it.
     pub(crate) keep_ms: u64,
     /// Those whose objects the target dates after this time.
     pub(crate) since_ms: u64,
+    /// Those from this catalog on, which was the newest when a snapshot was created.
+    pub(crate) snapshot_head: Option<Serial>,
 }
 
 impl Retention {
-    pub(crate) const NONE: Retention = Retention { keep_ms: 0, since_ms: u64::MAX };
+    pub(crate) const NONE: Retention =
+        Retention { keep_ms: 0, since_ms: u64::MAX, snapshot_head: None };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +109,7 @@ impl Ledger {
     pub(crate) fn of_catalogs(
         cx: &Context<'_>,
         state: &State,
-        Retention { keep_ms, since_ms }: Retention,
+        Retention { keep_ms, since_ms, snapshot_head }: Retention,
         progress: &ProgressBar,
     ) -> Result<Ledger> {
         progress.set_message("reading catalogs");
@@ -139,6 +143,9 @@ impl Ledger {
             mutant!(PruneTrustsItsClock =>
                 let is_young = young.is_some_and(|young| index >= young)
             );
+            let follows_snapshot = snapshot_head.is_some_and(|head| name > head);
+            mutant!(PruneIgnoresSnapshots => let follows_snapshot = false);
+            let is_young = is_young || follows_snapshot;
             // While the newest catalog of that time was incomplete, an older one was current.
             let is_head = is_young || !walk.has_oldest_head;
             let is_kept = name >= horizon.oldest && (is_head || name >= oldest);

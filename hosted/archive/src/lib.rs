@@ -53,6 +53,7 @@ mod record;
 mod release;
 mod report;
 mod restore;
+mod snapshots;
 mod stage;
 mod state;
 mod status;

@@ -16,6 +16,8 @@ pub(crate) enum Mutant {
     RestoredFileRetiresOriginal,
     /// The clock of the host that prunes decides the age of a catalog.
     PruneTrustsItsClock,
+    /// Pruning deletes the copy of a file that only a snapshot still has.
+    PruneIgnoresSnapshots,
     /// A catalog gets the time of the agent's wall clock, whatever that is.
     AgentTrustsItsClock,
     /// A pinned file is released.

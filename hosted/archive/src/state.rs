@@ -85,13 +85,20 @@ pub(crate) struct Sweep {
 
 impl State {
     pub(crate) fn read(volume: &dyn Volume) -> Result<State> {
+        State::read_from(volume, volume.lock_file())
+    }
+
+    /// The state in this lock file, which may be that of a snapshot.
+    pub(crate) fn read_from(volume: &dyn Volume, lock_file: Ino) -> Result<State> {
         loop {
-            let (terms, mut state) = (terms(volume)?, None);
+            let (terms, mut state) = (terms_in(volume, lock_file)?, None);
             // In rising order: a state is removed only after a higher term has a copy of it.
             for term in &terms {
-                state = read::<Option<State>>(volume, &attribute(*term))?.flatten().or(state);
+                state = read_from::<Option<State>>(volume, lock_file, &attribute(*term))?
+                    .flatten()
+                    .or(state);
             }
-            if terms == self::terms(volume)? {
+            if terms == terms_in(volume, lock_file)? {
                 return Ok(state.unwrap_or_default());
             }
         }
@@ -170,8 +177,12 @@ fn attribute(term: u32) -> String {
 
 /// The claimed terms, in order.
 fn terms(volume: &dyn Volume) -> Result<Vec<u32>> {
+    terms_in(volume, volume.lock_file())
+}
+
+fn terms_in(volume: &dyn Volume, lock_file: Ino) -> Result<Vec<u32>> {
     let term = |name: &Vec<u8>| str::from_utf8(name).ok()?.strip_prefix(STATE)?.parse().ok();
-    let names = volume.hidden_xattr_names(volume.lock_file())?;
+    let names = volume.hidden_xattr_names(lock_file)?;
     let mut terms: Vec<u32> = names.iter().filter_map(term).collect();
     terms.sort_unstable();
     Ok(terms)
@@ -179,7 +190,15 @@ fn terms(volume: &dyn Volume) -> Result<Vec<u32>> {
 
 /// Reads an attribute of the lock file.
 pub(crate) fn read<T: DeserializeOwned>(volume: &dyn Volume, name: &str) -> Result<Option<T>> {
-    let Some(value) = volume.xattr(volume.lock_file(), name.as_bytes())? else { return Ok(None) };
+    read_from(volume, volume.lock_file(), name)
+}
+
+fn read_from<T: DeserializeOwned>(
+    volume: &dyn Volume,
+    lock_file: Ino,
+    name: &str,
+) -> Result<Option<T>> {
+    let Some(value) = volume.xattr(lock_file, name.as_bytes())? else { return Ok(None) };
     serde_json::from_slice(&value).map(Some).map_err(|_| {
         Error::Refused(format!(
             "cannot parse {name} of the lock file; upgrade outrider-archive, or delete that file"

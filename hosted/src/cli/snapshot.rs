@@ -32,8 +32,9 @@ use std::path::PathBuf;
 /// Keep the whole volume as it is at one instant.
 ///
 /// Every mount shows a snapshot as the read-only directory .snapshots/NAME in the volume's root.
-/// The volume needs the feature snapshots. In create, delete, hold and release, PATH NAME can also
-/// be written as PATH@NAME or PATH/.snapshots/NAME.
+/// Only root can read it, unless it is created with --public. The volume needs the feature
+/// snapshots. In create, delete, hold and release, PATH NAME can also be written as PATH@NAME or
+/// PATH/.snapshots/NAME.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -135,10 +136,10 @@ enum Action {
     Hold {
         #[command(flatten)]
         named: Named,
-        /// End the hold after this time, such as 12h, 30d or 6months. A bare number is seconds, and
-        /// 6m is six minutes. Default: at its release.
+        /// End the hold after this time, such as 30min, 12h, 30d or 6months. A bare number and 6m
+        /// are refused. Default: at its release.
         #[arg(long = "for", value_name = "TIME", value_parser = holds::parse_time)]
-        time: Option<holds::HoldTime>,
+        time: Option<u32>,
         /// The caller is the Kubernetes driver, and the snapshot is its own.
         #[arg(long, hide = true)]
         temporary: bool,
@@ -210,7 +211,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
             prune(&mut Snapshots::open(&place.path)?, &prefix, keep, dry_run, wait)
         }
         Action::Auto { place, options } => options.run(&mut Snapshots::open(&place.path)?),
-        Action::Hold { named, time, temporary } => holds::hold(named, time.as_ref(), temporary),
+        Action::Hold { named, time, temporary } => holds::hold(named, time, temporary),
         Action::Release { named } => holds::release(named),
         Action::Mount { place, name, dir } => {
             return mount::run(&mut Snapshots::open(&place.path)?, name, &dir);

@@ -8,8 +8,7 @@ use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::ledger::Retention;
 use crate::prune::{Request, prune};
-use crate::report::log;
-use humantime::DurationError;
+use crate::snapshots;
 use indicatif::HumanBytes;
 use outrider_api::plural::plural;
 use outrider_api::time_units;
@@ -25,11 +24,11 @@ pub(super) struct Options {
     place: Place,
     #[command(flatten)]
     pass: Pass,
-    /// Keep what is needed to rebuild any state of this recent time. 6m is six minutes; write
-    /// 6months or 180d for half a year.
+    /// Keep what is needed to rebuild any state of this recent time, such as 12h, 90d or 6months.
+    /// The states since the oldest snapshot stay too.
     #[arg(long, value_name = "TIME", default_value = "30d")]
     #[arg(value_parser = parse_keep)]
-    keep: (Duration, Option<String>),
+    keep: Duration,
     /// Do not ask on a terminal before keeping less than a day.
     #[arg(short, long)]
     yes: bool,
@@ -39,15 +38,12 @@ pub(super) struct Options {
     discard_lost: bool,
 }
 
-/// The time, and the warning if it may have been meant otherwise.
-fn parse_keep(text: &str) -> std::result::Result<(Duration, Option<String>), DurationError> {
-    Ok((humantime::parse_duration(text)?, time_units::doubt("--keep", text)))
+fn parse_keep(text: &str) -> std::result::Result<Duration, String> {
+    time_units::check_clear(text)?;
+    humantime::parse_duration(text).map_err(|error| error.to_string())
 }
 
 pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) -> Result<u8> {
-    let (keep, doubt) = keep;
-    doubt.as_deref().inspect(|doubt| log(doubt));
-
     let (volume, target) = place.open(false)?;
     let (dry_run, words) = (pass.dry_run, in_words(*keep));
     if *keep < DAY && !dry_run && !yes && stdin().is_terminal() && stderr().is_terminal() {
@@ -55,7 +51,12 @@ pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) ->
     }
     let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
     let keep_ms = millis(*keep);
-    let retention = Retention { keep_ms, since_ms: now_ms().saturating_sub(keep_ms) };
+    let snapshot = snapshots::oldest_need(&volume)?;
+    let retention = Retention {
+        keep_ms,
+        since_ms: now_ms().saturating_sub(keep_ms),
+        snapshot_head: snapshot.as_ref().map(|need| need.head),
+    };
     let bar = progress("{spinner} {msg}: {human_pos}, {elapsed}");
     let request = Request { retention, dry_run, discards_lost: *discard_lost };
     let mut done = recording(&volume, &target, || prune(&cx, request, &bar))?;
@@ -82,6 +83,9 @@ pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) ->
         )
     }));
     lines.push(format!("the states of the last {words} stay{}", oldest.unwrap_or_default()));
+    lines.extend(snapshot.map(|need| {
+        format!("the states since the snapshot {} stay until it is deleted", need.snapshot)
+    }));
     show(pass.json, &done, &lines).map(|()| 0)
 }
 

@@ -321,7 +321,11 @@ impl History<'_> {
         let keep_ms = [0, 0, 4000, 20_000][self.below(4)];
         let since_ms = lock(self.world).now_ms - keep_ms;
         self.log.push(format!("prune since {since_ms}"));
-        let retention = Retention { keep_ms, since_ms: since_ms.saturating_add_signed(skew_ms) };
+        let retention = Retention {
+            keep_ms,
+            since_ms: since_ms.saturating_add_signed(skew_ms),
+            ..Retention::NONE
+        };
         if model::prune_with(self.cx, retention).is_ok() {
             self.states.retain(|(time_ms, _)| *time_ms >= since_ms);
             self.device_copy.take_if(|copy| copy.now_ms < since_ms);

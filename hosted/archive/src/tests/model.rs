@@ -301,7 +301,7 @@ pub(super) fn planned(store: &dyn Store, head: &Header) -> Result<Vec<Entry>> {
 
 /// Prunes what is not needed for the states since a time.
 pub(super) fn prune(cx: &Context<'_>, since_ms: u64) -> Result<Pruned> {
-    prune_with(cx, Retention { keep_ms: 0, since_ms })
+    prune_with(cx, Retention { keep_ms: 0, since_ms, ..Retention::NONE })
 }
 
 pub(super) fn prune_with(cx: &Context<'_>, retention: Retention) -> Result<Pruned> {

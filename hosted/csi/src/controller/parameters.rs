@@ -4,9 +4,9 @@ use crate::error::Result;
 use crate::messages::CapacityRange;
 use crate::volume::claims::{Record, Settings};
 use outrider_api::{BLOCK_BYTES, time_units};
-use outrider_hosted::sys::log;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 use tonic::Status;
 
 /// The parameters in which a provisioner names the objects.
@@ -31,11 +31,18 @@ pub(super) fn sizes(range: &CapacityRange) -> Result<RangeInclusive<u64>> {
     Ok(least..=most)
 }
 
+/// Parses the time for which a deleted claim can be restored.
+pub(super) fn parse_trash_time(text: &str) -> std::result::Result<Duration, String> {
+    time_units::check_clear(text)?;
+    humantime::parse_duration(text).map_err(|_| "give a time, such as 2h".to_owned())
+}
+
 /// The record of a claim with these parameters, and no size yet.
 pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
     let mut settings = Settings { mode: 0o777, bytes_per_inode: 16 << 10, trash_time_s: None };
     for (key, value) in parameters {
-        let bad = |why| Status::invalid_argument(format!("parameter {key:?} = {value:?}: {why}"));
+        let bad =
+            |why: &str| Status::invalid_argument(format!("parameter {key:?} = {value:?}: {why}"));
         match key.as_str() {
             "mode" => {
                 let mode = u32::from_str_radix(value, 8).ok().filter(|mode| *mode <= 0o7777);
@@ -46,9 +53,7 @@ pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
                 settings.bytes_per_inode = bytes.ok_or_else(|| bad("give a number from 512"))?;
             }
             "trashTime" => {
-                let time =
-                    humantime::parse_duration(value).map_err(|_| bad("give a time, such as 2h"))?;
-                time_units::doubt("trashTime", value).inspect(|doubt| log::warn(doubt));
+                let time = parse_trash_time(value).map_err(|why| bad(&why))?;
                 settings.trash_time_s = Some(time.as_secs());
             }
             FS_TYPE => {}
@@ -62,4 +67,16 @@ pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
     }
     let [namespace, name] = [CLAIM_NAMESPACE, CLAIM_NAME].map(|key| parameters.get(key).cloned());
     Ok(Record { bytes: 0, settings, owner: namespace.zip(name) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::record;
+
+    #[test]
+    fn trash_time_that_may_mean_months_is_refused() {
+        let with = |time: &str| record(&[("trashTime".to_owned(), time.to_owned())].into());
+        assert!(with("6m").is_err_and(|error| error.message().contains("min or months")));
+        assert_eq!(with("6min").unwrap().settings.trash_time_s, Some(360));
+    }
 }

@@ -26,7 +26,7 @@ const TICK: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 pub(super) struct Retention {
     /// How long a deleted claim can be restored, unless its class has the parameter trashTime.
-    #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "24h", value_parser = super::parameters::parse_trash_time)]
     trash_time: Duration,
     /// Deleted claims can expire early while less of the volume is free. 0 turns that off.
     #[arg(long, env = "OUTRIDER_TRASH_MIN_FREE_PERCENT", default_value_t = 10)]

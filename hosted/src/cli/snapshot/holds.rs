@@ -19,18 +19,11 @@ use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
 use outrider_hosted::sys::log;
 use std::path::Path;
 
-/// The length of a hold.
-#[derive(Debug, Clone)]
-pub(super) struct HoldTime {
-    seconds: u32,
-    /// The warning if it may have been meant otherwise.
-    doubt: Option<String>,
-}
-
-pub(super) fn parse_time(text: &str) -> Result<HoldTime, &'static str> {
+/// Parses the length of a hold, in seconds.
+pub(super) fn parse_time(text: &str) -> Result<u32, String> {
+    time_units::check_clear(text)?;
     let seconds = outrider_hosted::duration::seconds(text).ok().filter(|seconds| *seconds > 0);
-    let seconds = seconds.ok_or("give a time such as 90s, 12h, 30d, 8w or 6months")?;
-    Ok(HoldTime { seconds, doubt: time_units::doubt("--for", text) })
+    seconds.ok_or_else(|| "give a time such as 90s, 12h, 30d, 8w or 6months".to_owned())
 }
 
 /// What will release and delete this snapshot, if a program owns it.
@@ -41,11 +34,7 @@ fn deleter(snapshot: &Snapshot) -> Option<String> {
 }
 
 /// `outrider snapshot hold`.
-pub(super) fn hold(
-    mut named: Named,
-    time: Option<&HoldTime>,
-    is_driver: bool,
-) -> Result<(), Failure> {
+pub(super) fn hold(mut named: Named, time_s: Option<u32>, is_driver: bool) -> Result<(), Failure> {
     let (mut snapshots, name) = named.open()?;
     let snapshot = snapshots.find(name)?;
     let is_drivers_own = is_driver && name.is_temporary();
@@ -64,7 +53,7 @@ pub(super) fn hold(
     snapshots.enable_holds()?;
     // The present second has partly passed.
     let from_s = narrow(snapshots.median_time_s()?.max(now_s()) + 1);
-    let until_s = time.map_or(HOLD_FOREVER_S, |time| from_s.saturating_add(time.seconds));
+    let until_s = time_s.map_or(HOLD_FOREVER_S, |time_s| from_s.saturating_add(time_s));
     change(&mut snapshots, &snapshot, SnapshotAction::Hold, until_s)?;
 
     let name = name.as_str();
@@ -75,9 +64,6 @@ pub(super) fn hold(
         log::notice(&format!("{name} is on hold until it is released"));
     } else {
         log::notice(&format!("{name} is {}", show_hold(until_s)));
-    }
-    if let Some(doubt) = time.and_then(|time| time.doubt.as_deref()) {
-        log::warn(doubt);
     }
     Ok(())
 }

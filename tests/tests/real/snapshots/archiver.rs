@@ -20,8 +20,37 @@ fn agent_that_knows_no_snapshots_releases_only_newer_data() {
     site.sh("echo new >one/dir/a; $O checksums show one/.snapshots/t/dir/a");
     site.fails("cp one/.snapshots/t/dir/a one/dir/a", "No data available");
     assert_eq!(site.sh("cat two/dir/a"), "new\n");
+    site.fails("tar -C one/.snapshots/t -cf backup.tar dir || exit 1", "No data available");
+    assert_eq!(site.sh("tar -tf backup.tar"), "dir/\n");
     site.fails("$O clone -r one/.snapshots/t/dir one/new", "dir/a: the source has offline data");
     assert_eq!(site.sh("ls -A one"), "dir\n");
+    site.finish();
+}
+
+#[test]
+fn prune_keeps_the_offline_file_of_a_snapshot_until_that_is_deleted() {
+    const PRUNE: &str = "$O archive prune --keep 0s";
+    build("outrider-archive");
+    let Some(site) = site() else { return };
+    site.sh("mkdir store; $O snapshot create one before-the-archive");
+    let words = ["archive", "run", "--settle=0s", "--catalog-interval=200ms", "two"];
+    let mut agent = Process::start(site.volume.command(&words).arg(site.path("store")));
+    site.sh("$O archive sync one; $O archive release one/dir/a");
+    let is_offline = || api::versions(site.path("one/dir/a")).unwrap().online_blocks == 0;
+    until("it is released", || is_offline().then_some(()));
+    site.sh("$O snapshot create one s; rm one/dir/a
+        $O archive sync --sweep one; touch one/later; $O archive sync --sweep one");
+
+    let said = site.sh(&format!("{PRUNE} one store"));
+    assert!(said.contains("and 0 objects") && said.contains("the snapshot s stay"), "{said}");
+
+    let (hiding, _) = site.volume.mount_with("hiding", "snapdir=public");
+    site.fails(&format!("{PRUNE} hiding store"), "use one without -o snapdir");
+    hiding.stop();
+
+    let said = site.sh(&format!("$O snapshot delete one s; {PRUNE} one store"));
+    assert!(said.lines().next().unwrap().contains("2.00 MiB"), "{said}");
+    agent.kill();
     site.finish();
 }
 

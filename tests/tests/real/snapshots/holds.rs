@@ -11,7 +11,7 @@ fn only_its_end_a_release_or_force_ends_a_hold() {
     site.sh("for name in auto-2020-01-01-00 auto-2020-01-01-01 s t; do
             $O snapshot create one $name; done
         $O snapshot hold one auto-2020-01-01-00 2>&1 | grep 'enabled the feature'
-        $O snapshot hold two@s --for 30d; $O snapshot hold volume s --for 1 2>&1 | grep 'stays on'
+        $O snapshot hold two@s --for 30d; $O snapshot hold volume s --for 1s 2>&1 | grep 'stays on'
         $O snapshot hold one t --for 1s; $O snapshot list one | grep '^s .*on hold until'");
     let list = || compare(&["snapshot", "list"], &site.path("one"), &[])["snapshots"].take();
     until("the hold ends", || (list()[3]["hold"] == false).then_some(()));
@@ -31,13 +31,14 @@ fn only_its_end_a_release_or_force_ends_a_hold() {
 }
 
 #[test]
-fn hold_says_when_it_ends_and_warns_of_a_doubtful_unit() {
+fn hold_says_when_it_ends_and_refuses_a_doubtful_unit() {
     let Some(site) = site() else { return };
     site.sh("$O snapshot create one s");
     let hold = |options: &str| site.sh(&format!("$O snapshot hold one s {options} 2>&1"));
 
-    assert!(hold("--for 30").contains("means 30 seconds; for days, write 30days"));
-    assert!(hold("--for 6m").contains("means 6 minutes; for months, write 6months"));
+    site.fails("$O snapshot hold one s --for 30", "write 30d for days, or 30s for seconds");
+    site.fails("$O snapshot hold one s --for 6m", "write the unit as min or months");
+    assert!(!site.sh("$O snapshot list one").contains("on hold"));
     for time in ["30days", "6months"] {
         let said = hold(&format!("--for {time}"));
         assert!(said.contains("s is on hold until 2") && !said.contains("warning"), "{said}");
