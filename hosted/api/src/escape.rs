@@ -8,7 +8,7 @@
 use std::fmt::{Display, Write};
 
 /// Whether this is a control character, a line separator or a bidirectional override.
-fn is_unsafe(c: char) -> bool {
+pub(crate) fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

@@ -48,6 +48,7 @@ pub mod polling;
 pub mod quota;
 #[doc(hidden)]
 pub mod resolve;
+pub mod shell;
 mod sys;
 mod tags;
 #[doc(hidden)]

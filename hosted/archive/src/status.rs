@@ -10,8 +10,10 @@ use crate::report::{Counters, Errors, INCOMPLETE, Problem, Report};
 use crate::state::{self, REBUILD, STATUS, State};
 use crate::volume::{BLOCK, Ino, Volume, path_of};
 use indicatif::HumanBytes;
+use outrider_api::command;
 use outrider_api::owner::PIN;
 use outrider_api::plural::plural;
+use outrider_api::shell::Name;
 use prometheus::{Counter, Gauge, Registry, TextEncoder};
 use serde::Serialize;
 use std::collections::HashSet;
@@ -183,8 +185,9 @@ impl Status {
         if self.pinned_bytes >= percent * u64::from(self.low_percent.max(10)) {
             reasons.push(format!(
                 "pinned files keep the volume above its low watermark with {}; find the pins with \
-                 outrider search-xattrs {PIN}",
-                HumanBytes(self.pinned_bytes)
+                 {search}",
+                HumanBytes(self.pinned_bytes),
+                search = command!("outrider search-xattrs {}", Name(PIN))
             ));
         }
         if self.waiters.first().is_some_and(|waiter| waiter.waited_ms > WAIT_MS_MAX) {

@@ -20,6 +20,7 @@ use crate::process::{
 };
 use crate::reports::{ClusterStatus, Reservations, Server, Servers};
 use crate::volume::device;
+use outrider_api::command;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log;
 use pod::{Pod, Warnings};
@@ -190,9 +191,10 @@ fn unfenced_id(message: &str) -> Option<&str> {
 
 fn unfenced(slot: u8, id: &str) -> Status {
     Status::failed_precondition(format!(
-        "the last server of slot {slot} did not stop cleanly on another node, and may still \
-         write; that node releases the slot when it returns. Otherwise make sure that it is off, \
-         and run helm upgrade with --reuse-values --set-string fenced.{slot}={id}"
+        "the last server of slot {slot} did not stop cleanly on another node, and may still write; \
+         that node releases the slot when it returns. Otherwise make sure that it is off, and run \
+         helm upgrade with --reuse-values {option}",
+        option = command!("--set-string {}", format!("fenced.{slot}={id}"))
     ))
 }
 

@@ -18,6 +18,7 @@ use crate::volume::device::{DeviceReader, RESCAN};
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::features;
 use crate::volume::servers::{self, SlotState};
+use outrider_api::command;
 use outrider_core::format::features::INCOMPAT_SETTINGS;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, SlotRecord, State, parse};
@@ -181,9 +182,9 @@ impl Change<'_> {
         let name = self.reader.name();
         if wanted.features & INCOMPAT_SETTINGS == 0 {
             return Err(Failure::new(format!(
-                "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
-                 0.2 {}, then repeat the command",
-                self.path
+                "{name} lacks the feature settings; upgrade all hosts, run {enable}, then repeat \
+                 the command",
+                enable = command!("outrider enable 0.2 {}", self.path)
             )));
         }
         let mut old = Vec::new();

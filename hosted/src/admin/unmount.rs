@@ -12,6 +12,7 @@
 use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
 use crate::volume::device::{capability_hint, system_error};
+use outrider_api::command;
 use outrider_api::owner::path_of;
 use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
@@ -207,7 +208,8 @@ fn in_use(dir: &Path) -> Failure {
         ));
     }
     Failure::new(format!(
-        "{name} is in use; stop the processes that use it (fuser -m {name} lists them)"
+        "{name} is in use; stop the processes that use it ({fuser} lists them)",
+        fuser = command!("fuser -m {}", dir)
     ))
 }
 

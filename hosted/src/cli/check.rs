@@ -18,6 +18,7 @@ use crate::volume::reader::Volume;
 use crate::volume::rereads::describe_unreadable;
 use crate::{output, size};
 use clap::Args;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_core::check::{Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::sys::escape::plain;
@@ -235,7 +236,6 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
 
 /// The line that says what to do about the findings, if there are any.
 pub(super) fn advice(device: &Path, checked: &Checked) -> String {
-    let name = plain(device.display());
     let accept = match checked.unreadable.is_empty() {
         true => "",
         false => ". If the unreadable blocks cost files, it needs --accept-unreadable",
@@ -253,15 +253,18 @@ pub(super) fn advice(device: &Path, checked: &Checked) -> String {
                 .to_owned()
         }
         [0, 0, _] => format!(
-            "these blocks are not in use and need no action; outrider repair {name} clears them\n"
+            "these blocks are not in use and need no action; {repair} clears them\n",
+            repair = command!("outrider repair {}", device)
         ),
         [0, ..] => format!(
             "nothing is lost, and the volume heals by itself: the leader rewrites a bad block once \
-             it is read. outrider scrub {name} starts that now; so does outrider repair, offline\n"
+             it is read. {scrub} starts that now; so does outrider repair, offline\n",
+            scrub = command!("outrider scrub {}", device)
         ),
         _ => format!(
-            "unmount the volume everywhere, stop its servers and run outrider repair {name}; with \
-             -n it only shows what is lost{accept}\n"
+            "unmount the volume everywhere, stop its servers and run {repair}; with -n it only \
+             shows what is lost{accept}\n",
+            repair = command!("outrider repair {}", device)
         ),
     }
 }

@@ -22,6 +22,8 @@ use crate::output;
 use crate::volume::page_cache;
 use crate::volume::random::random;
 use clap::Args;
+use outrider_api::command;
+use outrider_api::shell::Words;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult, ServerAnswer,
 };
@@ -240,10 +242,12 @@ impl Freezer {
             Some(left) => format!("for up to {} s", left.as_millis().div_ceil(1000)),
             None => "until the timeout of the freeze".to_owned(),
         };
-        let option = if token == 0 { String::new() } else { format!("--token {token:016x} ") };
+        let action =
+            if token == 0 { "thaw".to_owned() } else { format!("thaw --token {token:016x}") };
         Failure::new(format!(
             "no leader has answered the thaw ({why}), so {name} may stay frozen {how_long}; run \
-             outrider thaw {option}{name}, and use a snapshot only if that succeeds"
+             {thaw}, and use a snapshot only if that succeeds",
+            thaw = command!("outrider {} {}", Words(&action), self.served.reader.path())
         ))
     }
 

@@ -16,8 +16,8 @@ use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::DeviceReader;
 use clap::Args;
+use outrider_api::command;
 use outrider_core::format::wire::message::ScrubRecord;
-use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
 use serde_json::Value;
@@ -181,17 +181,18 @@ fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result
 
 /// The lines that say what the leader does, and what is left to the operator.
 fn outcome(device: &Path, checked: &Checked, reported: &Result<usize, String>) -> String {
-    let name = plain(device.display());
     match reported {
         Err(why) => format!("the leader was not told: {why}\n{}", check::advice(device, checked)),
         Ok(_) if checked.errors() > 0 => check::advice(device, checked),
         Ok(0) if checked.count(Remedy::Rewrite) == 0 => check::advice(device, checked),
         Ok(0) => format!(
-            "nothing is lost: the leader is rewriting the bad blocks; see outrider status {name}\n"
+            "nothing is lost: the leader is rewriting the bad blocks; see {status}\n",
+            status = command!("outrider status {}", device)
         ),
         Ok(left) => format!(
             "nothing is lost, but the leader had no room for {left} of the bad blocks; scrub again \
-             when outrider status {name} lists none\n"
+             when {status} lists none\n",
+            status = command!("outrider status {}", device)
         ),
     }
 }

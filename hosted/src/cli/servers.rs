@@ -16,6 +16,7 @@ use crate::volume::reservation::register;
 use crate::volume::servers::{ServerSlot, SlotState, watch_slots};
 use crate::volume::slot_writer;
 use clap::{Args, Subcommand};
+use outrider_api::command;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
@@ -197,8 +198,9 @@ impl Servers {
         let name = self.reader.name();
         self.volume.has_settings().ok_or_else(|| {
             Failure::new(format!(
-                "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
-                 0.2 {name}, then repeat the command"
+                "{name} lacks the feature settings; upgrade all hosts, run {enable}, then repeat \
+                 the command",
+                enable = command!("outrider enable 0.2 {}", self.reader.path())
             ))
         })
     }
@@ -226,8 +228,10 @@ impl Servers {
                     ),
                 },
                 None => format!(
-                    "no server is running in slot {slot} of {name}; start one with outrider server \
-                     --slot {slot} --address ADDR:PORT, then repeat the command"
+                    "no server is running in slot {slot} of {name}; start one with {start}, then \
+                     repeat the command",
+                    start =
+                        command!("outrider server --slot {} --address ADDR:PORT", slot.number())
                 ),
             };
             if !polling.pause() {

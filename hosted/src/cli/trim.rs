@@ -6,6 +6,7 @@ use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::replica::{self, Locked};
 use crate::{output, size};
 use clap::Args;
+use outrider_api::command;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use outrider_hosted::platform::disk::discard;
@@ -118,7 +119,10 @@ fn explain(errno: Errno, at: &Path, device: &Path) -> Failure {
         Errno::INVAL => format!("the range covers no block of {name}; see --offset and --length"),
         Errno::NOTTY => format!("the process of {dir} is too old to trim; mount the volume again"),
         Errno::OPNOTSUPP if lacks_feature() => {
-            format!("{name} lacks the feature settings; run outrider enable 0.2 {dir}")
+            format!(
+                "{name} lacks the feature settings; run {enable}",
+                enable = command!("outrider enable 0.2 {}", at)
+            )
         }
         Errno::OPNOTSUPP => format!("{name} does not support discards; see lsblk --discard"),
         Errno::IO => {

@@ -11,6 +11,7 @@ use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::device::corruption_name;
 use crate::volume::reader::Volume;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
@@ -27,7 +28,10 @@ const OVERDUE_DAYS: u64 = 45;
 const DAY_S: u64 = 24 * 3600;
 
 fn repair(device: &str) -> String {
-    format!("unmount the volume everywhere, stop its servers and run `outrider repair {device}`")
+    format!(
+        "unmount the volume everywhere, stop its servers and run `{repair}`",
+        repair = command!("outrider repair {}", device)
+    )
 }
 
 /// The first of `blocks`, and the number of the others.
@@ -52,7 +56,8 @@ pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Ve
     if let Some(blocks) = first_of(&awaited) {
         problems.push(format!(
             "{blocks}. Check the leader's path to the device. If a dead client still holds locks \
-             for that, `outrider fenced --discard-journal {device} ID` gives up its last syncs"
+             for that, `{discard}` gives up its last syncs",
+            discard = command!("outrider fenced --discard-journal {} ID", device)
         ));
     }
     if let Some(blocks) = first_of(&lost) {
@@ -67,14 +72,16 @@ pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Ve
         let remedy = if observations.has_snapshots {
             format!(
                 "follow its advice: errors in snapshots need only `outrider snapshot delete`. Then \
-                 run `outrider scrub {device}`, which clears this"
+                 run `{scrub}`, which clears this",
+                scrub = command!("outrider scrub {}", device)
             )
         } else {
             repair(device)
         };
         problems.push(format!(
-            "the last scrub found {}, which `outrider check {device}` lists; {remedy}",
+            "the last scrub found {}, which `{check}` lists; {remedy}",
             plural(errors, "error"),
+            check = command!("outrider check {}", device)
         ));
     } else if answer.stored_health.is_none() && is_stored_as_lost(observations) {
         problems.push(format!(
@@ -107,7 +114,10 @@ pub(super) fn healing(answer: &LeaderStatus) -> Option<String> {
 pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
     let list = answer.bad_blocks.as_ref()?;
     (list.summary.overflow.get() > 0 && !list.blocks.is_empty()).then(|| {
-        format!("the leader had no room for more bad blocks; `outrider check {device}` lists all")
+        format!(
+            "the leader had no room for more bad blocks; `{check}` lists all",
+            check = command!("outrider check {}", device)
+        )
     })
 }
 
@@ -124,9 +134,9 @@ pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) ->
         Age::Future(lead) => {
             return Some(format!(
                 "the last scrub is dated {} in the future, so its age is unknown; synchronize the \
-                 clocks with NTP, and run `outrider scrub {}`",
+                 clocks with NTP, and run `{scrub}`",
                 duration(lead),
-                observations.device
+                scrub = command!("outrider scrub {}", observations.device)
             ));
         }
     };
@@ -134,9 +144,9 @@ pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) ->
     let days = age.as_secs() / DAY_S;
     (days >= OVERDUE_DAYS).then(|| {
         format!(
-            "no scrub has finished for at least {days} days; run `outrider scrub {}`, and check \
-             `systemctl status outrider-scrub.timer`",
-            observations.device
+            "no scrub has finished for at least {days} days; run `{scrub}`, and check `systemctl \
+             status outrider-scrub.timer`",
+            scrub = command!("outrider scrub {}", observations.device)
         )
     })
 }

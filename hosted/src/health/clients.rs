@@ -9,6 +9,7 @@ use super::observations::Observations;
 use super::silence;
 use crate::admin::leader_status::LeaderStatus;
 use crate::size;
+use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use std::collections::BTreeMap;
@@ -150,7 +151,8 @@ pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) ->
             retained(client).map_or(String::new(), |files| format!(". {}", files.consequence()));
         format!(
             "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
-             off and run `outrider fenced {device} {number}`{writes}{failed}"
+             off and run `{fenced}`{writes}{failed}",
+            fenced = command!("outrider fenced {} {}", device, number.get())
         )
     };
     answer.clients.iter().filter(is_awaited).map(describe).collect()

@@ -14,6 +14,7 @@ use super::names::{Names, duration, plain};
 use super::observations::Observations;
 use crate::admin::age::Age;
 use crate::volume::paths::Paths;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
 use serde_json::{Value, json};
@@ -108,7 +109,10 @@ fn problems(seen: &Observations<'_>, kinds: &[Option<IncidentKind>], remedy: &st
     let is_meant =
         |incident: &&Incident| kinds.contains(&incident.kind()) && is_open(incident, seen.clock_ms);
     let problem = |incident: &Incident| {
-        let accept = format!("`outrider incidents accept {} {}`", seen.device, kind_name(incident));
+        let accept = format!(
+            "`{accept}`",
+            accept = command!("outrider incidents accept {} {}", seen.device, kind_name(incident))
+        );
         let end = if incident.is_loss() || age(incident, seen.clock_ms).is_none() {
             format!("run {accept}")
         } else {

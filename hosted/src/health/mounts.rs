@@ -5,6 +5,8 @@
 
 use super::observations::Observations;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
+use outrider_api::command;
+use outrider_api::shell::Words;
 use std::path::PathBuf;
 
 /// Local mounts that are dead, evicted or hung, or have lost files.
@@ -14,29 +16,33 @@ pub(super) fn broken(observations: &Observations<'_>) -> Vec<String> {
         Some(match &mount.health {
             MountHealth::Responsive { lost: 0, .. } => return None,
             MountHealth::Responsive { lost, .. } => format!(
-                "the mount at {at} was evicted, and {} with EIO until closed; restart the \
-                 programs that were writing or held locks, which `fuser -vm {at}` lists",
+                "the mount at {at} was evicted, and {} with EIO until closed; restart the programs \
+                 that were writing or held locks, which `{fuser}` lists",
                 match lost {
                     1 => "1 open file there fails".to_owned(),
                     _ => format!("{lost} open files there fail"),
-                }
+                },
+                fuser = command!("fuser -vm {}", mount.at)
             ),
             MountHealth::Dead => format!(
-                "the mount at {at} is dead; remove it with `umount -l {at}` and mount it again"
+                "the mount at {at} is dead; remove it with `{detach}` and mount it again",
+                detach = command!("umount -l {}", mount.at)
             ),
             MountHealth::Evicted => format!(
                 "the mount at {at} was evicted and fails all requests; unmount it and mount it \
                  again"
             ),
             MountHealth::Hung(stopped) if stopped.is_empty() => format!(
-                "the mount at {at} is hung; see the system log, or abort it with `umount -f {at}`"
+                "the mount at {at} is hung; see the system log, or abort it with `{abort}`",
+                abort = command!("umount -f {}", mount.at)
             ),
             MountHealth::Hung(stopped) => {
                 let ids: Vec<String> = stopped.iter().map(u32::to_string).collect();
                 let ids = ids.join(" ");
                 format!(
-                    "the mount at {at} is hung because its process is paused; resume it with `kill \
-                     -CONT {ids}`"
+                    "the mount at {at} is hung because its process is paused; resume it with \
+                     `{resume}`",
+                    resume = command!("kill -CONT {}", Words(&ids))
                 )
             }
         })
@@ -54,7 +60,8 @@ pub(super) fn not_rejoined(observations: &Observations<'_>) -> Vec<String> {
         let at = mount.at.display();
         format!(
             "the mount at {at} was evicted and has not rejoined, so all its calls wait; if that \
-             lasts, see the system log, or abort it with `umount -f {at}`"
+             lasts, see the system log, or abort it with `{abort}`",
+            abort = command!("umount -f {}", mount.at)
         )
     };
     observations.mounts_here.iter().filter(is_rejoining).map(describe).collect()

@@ -10,6 +10,8 @@ use crate::admin::age::Age;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::size;
+use outrider_api::command;
+use outrider_api::shell::Name;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::Snapshot;
 use serde_json::{Value, json};
@@ -75,8 +77,8 @@ pub(super) fn behind(seen: &Observations<'_>) -> Vec<String> {
         let name = replica.name;
         let remedy = format!(
             "check outrider-replica@.timer and `outrider replica status` on its host, or if it is \
-             retired, run `outrider replica retire {} {name}`",
-            seen.device
+             retired, run `{retire}`",
+            retire = command!("outrider replica retire {} {}", seen.device, Name(name))
         );
         match replica.age(seen) {
             Age::Future(lead) => Some(format!(

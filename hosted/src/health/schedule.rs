@@ -8,6 +8,7 @@ use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Schedule, hour_of};
 use crate::admin::snapshots::show_time;
+use outrider_api::command;
 
 /// The time that the timer gets for its first run after the hosts were off.
 const START_MS: u64 = 10 * 60 * 1000;
@@ -34,10 +35,14 @@ pub(super) fn failed(seen: &Observations<'_>) -> Option<String> {
     let remedy = if record.failure == Outcome::NoSpace as u8 {
         format!(
             " for lack of space; delete files or snapshots, or enlarge the volume, and run \
-             `outrider snapshot auto {device}`"
+             `{auto}`",
+            auto = command!("outrider snapshot auto {}", device)
         )
     } else {
-        format!("; `outrider snapshot auto {device}` tries again, and says why")
+        format!(
+            "; `{auto}` tries again, and says why",
+            auto = command!("outrider snapshot auto {}", device)
+        )
     };
     (record.failure != 0).then(|| format!("no snapshot could be created since {since}{remedy}"))
 }
@@ -59,10 +64,10 @@ pub(super) fn missed(seen: &Observations<'_>, answer: &LeaderStatus) -> Option<S
 
     (is_expected && !is_recent).then(|| {
         format!(
-            "the schedule has created no snapshot since {}; check outrider-snapshot@.timer, or \
-             end the schedule with `outrider snapshot auto --off {}`",
+            "the schedule has created no snapshot since {}; check outrider-snapshot@.timer, or end \
+             the schedule with `{off}`",
             last_s.map_or("it was set, by a clock that was ahead".to_owned(), show_time),
-            seen.device
+            off = command!("outrider snapshot auto --off {}", seen.device)
         )
     })
 }

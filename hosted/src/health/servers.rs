@@ -6,6 +6,8 @@
 use super::names::duration;
 use super::observations::Observations;
 use crate::volume::servers::{ServerSlot, SlotState};
+use outrider_api::command;
+use outrider_api::shell::Words;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -44,8 +46,9 @@ pub(crate) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) 
         String::new()
     };
     format!(
-        "no server is running; on the host with address {at}, run `outrider server --slot {slot} \
-         {device}` or start its service{copy}"
+        "no server is running; on the host with address {at}, run `{start}` or start its \
+         service{copy}",
+        start = command!("outrider server --slot {} {}", slot.number(), device)
     )
 }
 
@@ -61,8 +64,12 @@ fn remedy(device: &str, voter: &ServerSlot) -> String {
     };
     format!(
         "the quorum block of slot {slot} ({at}) is corrupt; make sure that no other server of that \
-         slot is running, then run `outrider server --slot {slot}{option} --fenced any {device}` \
-         there, which rewrites the block within minutes"
+         slot is running, then run `{start}` there, which rewrites the block within minutes",
+        start = command!(
+            "outrider server {} --fenced any {}",
+            Words(&format!("--slot {slot}{option}")),
+            device
+        )
     )
 }
 
@@ -92,9 +99,10 @@ pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
         let slot = voter.slot.number();
         let device = observations.device;
         format!(
-            "the server of slot {slot} ({}) is down and cannot take over; run `outrider server \
-             --slot {slot} {device}` on its host",
-            voter.at
+            "the server of slot {slot} ({}) is down and cannot take over; run `{start}` on its \
+             host",
+            voter.at,
+            start = command!("outrider server --slot {} {}", slot, device)
         )
     };
     observations.voters.iter().filter(is_missing).map(describe).collect()

@@ -3,6 +3,7 @@
 use super::names::duration;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::servers::ServerSlot;
+use outrider_api::command;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::wire::message::{ClientStatusRecord, Health};
 use serde_json::{Value, json};
@@ -46,9 +47,9 @@ pub(crate) fn outlook(answer: &LeaderStatus, client: &ClientStatusRecord) -> Str
 pub(crate) fn frozen(device: &str, health: &Health) -> Option<String> {
     (health.frozen_ms > 0).then(|| {
         format!(
-            "the volume is frozen, so writers wait for at most {}; `outrider thaw {device}` ends \
-             that",
-            show_ms(health.frozen_ms)
+            "the volume is frozen, so writers wait for at most {}; `{thaw}` ends that",
+            show_ms(health.frozen_ms),
+            thaw = command!("outrider thaw {}", device)
         )
     })
 }

@@ -9,6 +9,7 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::SPACE_REMEDY;
 use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::size;
+use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotState;
 use outrider_core::format::wire::ErrorCode;
@@ -83,8 +84,8 @@ pub(super) fn snapshots(observations: &Observations<'_>, answer: &LeaderStatus) 
         Err(error) => {
             return Some(format!(
                 "the list of snapshots cannot be read ({error}), so deleted data may keep its \
-                 space; run `outrider check {}`, and then repair the volume",
-                observations.device
+                 space; run `{check}`, and then repair the volume",
+                check = command!("outrider check {}", observations.device)
             ));
         }
     };

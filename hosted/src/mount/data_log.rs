@@ -1,5 +1,6 @@
 //! Log lines for corrupt, unreadable or lost file data, at most [`LINES_MAX`] a minute.
 
+use outrider_api::command;
 use outrider_core::client::op::checksums::Mismatch;
 use outrider_core::format::Ino;
 use outrider_hal::{Instant, IoError};
@@ -44,8 +45,9 @@ impl DataLog {
         self.admit(now).map(|rest| {
             format!(
                 "checksum mismatch in inode {ino} at offset {at} (device block {blkno}); reads \
-                 there fail with EIO. outrider ino-path {ino} MOUNT names the file, and outrider \
-                 scrub --data MOUNT finds all corrupt files{rest}"
+                 there fail with EIO. {find} names the file, and outrider scrub --data MOUNT finds \
+                 all corrupt files{rest}",
+                find = command!("outrider ino-path {} MOUNT", ino)
             )
         })
     }
@@ -60,7 +62,8 @@ impl DataLog {
         self.admit(now).map(|rest| {
             format!(
                 "stores through a mapping of inode {ino} are lost: {why}. Close the file in all \
-                 programs on this host; outrider ino-path {ino} MOUNT names it{rest}"
+                 programs on this host; {find} names it{rest}",
+                find = command!("outrider ino-path {} MOUNT", ino)
             )
         })
     }
@@ -80,7 +83,13 @@ impl DataLog {
         };
         let blocks = blocks.iter().map(show).collect::<Vec<_>>().join(", ");
         let name = |Ino(ino)| {
-            (format!(" of inode {ino}"), format!("; outrider ino-path {ino} MOUNT names the file"))
+            (
+                format!(" of inode {ino}"),
+                format!(
+                    "; {find} names the file",
+                    find = command!("outrider ino-path {} MOUNT", ino)
+                ),
+            )
         };
         let (file, hint) = ino.map(name).unwrap_or_default();
         Some(format!(

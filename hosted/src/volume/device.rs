@@ -185,6 +185,11 @@ impl DeviceReader {
         &self.name
     }
 
+    /// The path at which it was opened.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Reads a block.
     pub(crate) fn read(&self, blkno: BlockNo) -> Result<Box<Block>, Failure> {
         let mut block = Box::new(Block::ZERO);

@@ -9,6 +9,7 @@
 
 use super::device::{DeviceReader, system_error};
 use crate::failure::Failure;
+use outrider_api::command;
 use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Duty, Mode};
@@ -103,8 +104,8 @@ pub(crate) fn refused_write(path: &Path, what: String) -> Failure {
     }
     Failure::new(format!(
         "{what} (the device is reserved: if that refuses the writes, and no other program relies \
-         on it, run outrider reserve off --force {})",
-        path.display()
+         on it, run {off})",
+        off = command!("outrider reserve off --force {}", path)
     ))
 }
 
@@ -115,9 +116,9 @@ pub(crate) fn unless_reserved<T>(
 ) -> Result<T, Failure> {
     if reserving_volume(path)?.is_some() {
         return Err(Failure::new(format!(
-            "{0} is reserved for the hosts of its volume; stop them, then run outrider reserve off \
-             --force {0}",
-            path.display()
+            "{0} is reserved for the hosts of its volume; stop them, then run {off}",
+            path.display(),
+            off = command!("outrider reserve off --force {}", path)
         )));
     }
     command()
@@ -144,10 +145,10 @@ pub(crate) fn while_registered<T>(
     if let Some(old) = registered
         && let Err(Failure { what, .. }) = remove_old_keys(path, &old, result.is_ok())
     {
-        let name = path.display();
         warn(&format!(
-            "{what}; old keys may remain, which defeat fencing: run outrider repair {name} before \
-             you start a server"
+            "{what}; old keys may remain, which defeat fencing: run {repair} before you start a \
+             server",
+            repair = command!("outrider repair {}", path)
         ));
     }
     result

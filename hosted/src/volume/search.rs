@@ -19,6 +19,7 @@ use super::device::{DeviceReader, uuid};
 use super::spare::{self, Metadata};
 use crate::failure::Failure;
 use crate::size;
+use outrider_api::command;
 use outrider_core::format::block::{Magic, header};
 use outrider_core::format::layout::{BLOCKS_MIN, QUORUM_BLKNO, SUPER_BLKNO};
 use outrider_core::format::quorum::{self, Slot};
@@ -166,8 +167,9 @@ fn find_growth(
         return Err(Failure::new(format!(
             "the volume on {name} has grown beyond {}, and its size is lost; keep an image of the \
              device, and restore a backup. For the files below that size, use a loop device: \
-             losetup --find --show --sizelimit {bytes} {name}",
-            size::show(bytes)
+             {attach}",
+            size::show(bytes),
+            attach = command!("losetup --find --show --sizelimit {} {}", bytes, reader.path())
         )));
     }
     if let Some(spare) = spare {
@@ -277,8 +279,11 @@ impl<'a> Search<'a> {
         };
         Err(Failure::new(format!(
             "{name} has the spare super block of {list}, {problem}; to see what is left of a \
-             volume, run outrider salvage on a read-only loop device of its size: losetup --find \
-             --show --read-only --sizelimit BYTES {name}"
+             volume, run outrider salvage on a read-only loop device of its size: {attach}",
+            attach = command!(
+                "losetup --find --show --read-only --sizelimit BYTES {}",
+                self.reader.path()
+            )
         )))
     }
 

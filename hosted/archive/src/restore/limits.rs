@@ -15,11 +15,13 @@ use crate::rebuild::create::Tree;
 use crate::rebuild::plan::is_uncopied;
 use crate::volume::{BLOCK, Ino, Limit, Volume, parse_limit};
 use indicatif::HumanBytes;
+use outrider_api::command;
 use outrider_api::owner::path_of;
 use outrider_api::plural::plural;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::SEPARATE;
 use outrider_api::quota::{Account, AccountState};
+use outrider_api::shell::Words;
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -61,10 +63,9 @@ pub(super) fn restore(
         };
         if let Err(cause) = result {
             let (name, options) = (path(dir), options.join(" "));
-            let quoted = shown.join(&name).display().to_string().replace('\'', r"'\''");
             remarks.push(format!(
-                "{name} has not got its quota limit back: {cause}; to set it, run outrider quota \
-                 set {options} '{quoted}'"
+                "{name} has not got its quota limit back: {cause}; to set it, run {set}",
+                set = command!("outrider quota set {} {}", Words(&options), shown.join(&name))
             ));
         } else {
             volume.set_xattr(tree.number(dir.ino), &format!("{HEIR}{}", dir.project), &[])?;

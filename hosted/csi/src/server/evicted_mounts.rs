@@ -5,6 +5,7 @@ use super::pod::{Pod, Warnings};
 use crate::error::{ErrorLog, Result};
 use crate::process::report;
 use crate::reports::ClusterStatus;
+use outrider_api::command;
 use std::time::Duration;
 use tonic::Status;
 
@@ -23,9 +24,9 @@ pub(super) fn watch(options: &Options, pod: Pod) -> ! {
         lasting.retain(|mount| seen.contains(mount));
         let remedy = format!(
             "evicted but not fenced: {}; reboot the node, or make sure that it is off, and run \
-             outrider fenced {} CLIENT in this pod",
+             {fenced} in this pod",
             lasting.join(", "),
-            options.slot.device.display()
+            fenced = command!("outrider fenced {} CLIENT", options.slot.device)
         );
         warnings.check(if lasting.is_empty() { Ok(()) } else { Err(Status::unavailable(remedy)) });
     }

@@ -15,6 +15,7 @@ use super::metadata_quotas;
 use super::mounted::{Lock, Mounted};
 use crate::error::{Context, Result, had_space};
 use crate::process::{output, outrider};
+use outrider_api::command;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::UNFINISHED;
 use outrider_hosted::sys::log;
@@ -178,7 +179,12 @@ fn find(volume: &Mounted, name: &Name) -> Result<Option<(Dir, Record)>> {
 }
 
 fn not_found(volume: &Mounted, source: &Source) -> Status {
-    let remedy = |entry| format!("; it is in the trash, so run outrider-csi trash restore {entry}");
+    let remedy = |entry: String| {
+        format!(
+            "; it is in the trash, so run {restore}",
+            restore = command!("outrider-csi trash restore {}", outrider_api::shell::Name(&entry))
+        )
+    };
     match in_trash(volume, source).map(|entry| entry.map(remedy).unwrap_or_default()) {
         Ok(remedy) => {
             Status::not_found(format!("{:?} does not exist on the volume{remedy}", source.path()))

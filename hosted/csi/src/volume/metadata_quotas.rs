@@ -9,6 +9,7 @@ use super::mounted::Mounted;
 use crate::error::{Context, Result};
 use crate::metrics::METADATA_UNLIMITED;
 use crate::process::{output, outrider};
+use outrider_api::command;
 use outrider_hosted::sys::log;
 use std::sync::Once;
 
@@ -44,8 +45,8 @@ fn is_enabled(volume: &Mounted) -> Result<bool> {
 fn warn(volume: &Mounted, remark: &str) {
     let text = format!(
         "the extended attributes and hard links of one claim can fill the volume; once no node \
-         runs version 0.3 or may return to it, run outrider enable metadata-quotas {}{remark}",
-        volume.root().path().display()
+         runs version 0.3 or may return to it, run {enable}{remark}",
+        enable = command!("outrider enable metadata-quotas {}", volume.root().path())
     );
     LOGGED.call_once(|| log::warn(&text));
 }

@@ -14,6 +14,7 @@ use super::unchanged::Comparison;
 use crate::admin::quotas::request;
 use crate::admin::snapshots::kind_of;
 use crate::size;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::{Account, AccountState, PROJECT_XATTR, Usage};
@@ -130,10 +131,10 @@ impl<'a> Projects<'a> {
         let mut failures = Vec::new();
         for (path, id, project) in &self.lost {
             let shown: PathBuf = top.shown.iter().chain(path).collect();
-            let shown = shown.display();
+            let name = shown.display();
             let Some(project) = project else {
                 warn(&format!(
-                    "{shown} was the top of project {id} in the snapshot, and now has no limits of \
+                    "{name} was the top of project {id} in the snapshot, and now has no limits of \
                      its own; outrider quota set gives it some"
                 ));
                 continue;
@@ -146,7 +147,13 @@ impl<'a> Projects<'a> {
                 let bytes = project.whole[0].saturating_mul(BLOCK_BYTES);
                 let inodes = project.whole[1];
                 failures.push(format!(
-                    "{why}; then run outrider quota set --bytes {bytes} --inodes {inodes} {shown}"
+                    "{why}; then run {set}",
+                    set = command!(
+                        "outrider quota set --bytes {} --inodes {} {}",
+                        bytes,
+                        inodes,
+                        shown
+                    )
                 ));
             }
         }

@@ -8,6 +8,7 @@ use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::failure::Failure;
 use crate::progress::Progress;
 use crate::volume::device::system_error;
+use outrider_api::command;
 use outrider_api::owner::path_of;
 use outrider_api::plural::plural;
 use outrider_api::resolve;
@@ -105,7 +106,8 @@ impl Directory {
         let shown = plain(self.path.display());
         self.account().ok_or_else(|| {
             Failure::new(format!(
-                "{shown} is not the top of a project; outrider quota set {shown} makes it one"
+                "{shown} is not the top of a project; {set} makes it one",
+                set = command!("outrider quota set {}", self.path)
             ))
         })
     }

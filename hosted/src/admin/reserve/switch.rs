@@ -19,6 +19,7 @@ use crate::volume::exclusive::offline::Unproven;
 use crate::volume::reader::Volume;
 use crate::volume::reservation::{device_error, find_volume, open_host, volume_if_any};
 use crate::volume::tune::{Overrides, Unused};
+use outrider_api::command;
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::ReservationKey;
@@ -56,8 +57,8 @@ pub(crate) fn on(target: &Target, force: bool) -> Result<(), Failure> {
         (Reservation::None, _) | (Reservation::AllRegistrants, Mode::Register | Mode::Enforce) => {}
         (Reservation::AllRegistrants | Reservation::Other(_), _) => {
             return Err(Failure::new(format!(
-                "{name} is reserved by another program; stop that, then run outrider reserve off \
-                 --force {name}"
+                "{name} is reserved by another program; stop that, then run {off}",
+                off = command!("outrider reserve off --force {}", path)
             )));
         }
     }

@@ -9,6 +9,7 @@ use crate::admin::snapshots;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
+use outrider_api::command;
 use outrider_core::format::features::INCOMPAT_SNAPSHOT_HOLDS;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_core::format::wire::message::{ClientRequest, SnapshotAction, SnapshotChange, Statfs};
@@ -36,7 +37,8 @@ impl Snapshots {
         if !served.volume.has_snapshots() {
             let name = served.reader.name();
             return Err(Failure::new(format!(
-                "{name} lacks the feature snapshots; run outrider enable snapshots {name}"
+                "{name} lacks the feature snapshots; run {enable}",
+                enable = command!("outrider enable snapshots {}", served.reader.path())
             )));
         }
         Ok(Snapshots { served, mounted: Target::find(path)?.mounted })

@@ -3,6 +3,7 @@
 use super::remark::{Level, Remark};
 use crate::daemon::fence::is_program;
 use crate::health::fstab::{Entry, unmounted};
+use outrider_api::command;
 use outrider_hosted::platform::pause;
 use outrider_hosted::sys::host::machine_id_in;
 use outrider_hosted::sys::kernel::Kernel;
@@ -155,7 +156,7 @@ pub(super) fn timers(units: Option<Result<String, String>>) -> Vec<Remark> {
         ),
     };
     let failed = with_state("failed").map(|unit| {
-        let remedy = format!("`journalctl -u '{unit}'` has the cause.");
+        let remedy = format!("`{show}` has the cause.", show = command!("journalctl -u {}", unit));
         Level::Warning.remark("timers", &format!("The last run of {unit} has failed."), &remedy)
     });
     [scrub].into_iter().chain(failed).collect()

@@ -10,6 +10,7 @@ use crate::output;
 use crate::volume::device::corruption_name;
 use crate::volume::journals;
 use crate::volume::reader::Volume;
+use outrider_api::command;
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::account::QuotaKey;
@@ -97,8 +98,10 @@ pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Fa
         .and_then(|number: u64| runs.iter().find(|run| run.entry.run().0 == number));
     let Some(run) = found else {
         let name = volume.device.name();
-        let what =
-            format!("{name} has no run {number}; outrider print {name} manifest lists the runs");
+        let what = format!(
+            "{name} has no run {number}; {print} lists the runs",
+            print = command!("outrider print {} manifest", volume.device.path())
+        );
         return Err(Failure::new(what));
     };
     let mut value = run.show();

@@ -14,6 +14,7 @@ use crate::output;
 use crate::progress::Progress;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_core::format::account::{Account, AccountKind};
@@ -119,7 +120,8 @@ fn warn_of_other_trees(done: &Done) -> Result<(), Failure> {
     done.scattered.iter().try_for_each(|id| {
         say(&format!(
             "project {id} has inodes that this command has not found; if it has other trees, run \
-             outrider quota project DIR {id} on each, so that the limit holds there too"
+             {assign} on each, so that the limit holds there too",
+            assign = command!("outrider quota project DIR {}", id)
         ))
     })
 }
@@ -129,8 +131,8 @@ fn incomplete(quotas: &Quotas, is_complete: bool) -> String {
     match is_complete {
         true => String::new(),
         false => format!(
-            "; older files do not count until you run outrider quota scan {}",
-            plain(quotas.at.display())
+            "; older files do not count until you run {scan}",
+            scan = command!("outrider quota scan {}", quotas.at)
         ),
     }
 }
@@ -203,7 +205,8 @@ pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {
                 let shown = plain(options.path.display());
                 return Err(Failure::new(format!(
                     "a quota command for {shown} is running, or was interrupted; complete it with \
-                     outrider quota set {shown}, and then clear it"
+                     {set}, and then clear it",
+                    set = command!("outrider quota set {}", options.path)
                 )));
             }
             (dir.require_account()?, Some(dir))
@@ -266,16 +269,17 @@ pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {
     }
     say(&format!("{account}: no limits"))?;
     match dir.filter(|_| may_join) {
-        Some(dir) => say(&how_to_end(&plain(dir.path.display()), dir.parent_project)),
+        Some(dir) => say(&how_to_end(&dir.path, dir.parent_project)),
         None => Ok(()),
     }
 }
 
 /// The advice for a tree whose project stays without limits.
-fn how_to_end(dir: &str, parent: u32) -> String {
+fn how_to_end(dir: &Path, parent: u32) -> String {
     format!(
         "a project without limits is still counted, so mv copies directories into and out of it; \
-         outrider quota project {dir} {parent} ends it"
+         {assign} ends it",
+        assign = command!("outrider quota project {} {}", dir, parent)
     )
 }
 
@@ -309,7 +313,7 @@ fn clear_all(quotas: &Quotas) -> Result<(), Failure> {
     say(&format!("accounts whose limits were removed: {}", limited().count()))?;
     let is_tree =
         |it: &AccountState| it.account.kind == AccountKind::Project && it.usage.inodes > 0;
-    if accounts.iter().any(is_tree) { say(&how_to_end("DIR", 0)) } else { Ok(()) }
+    if accounts.iter().any(is_tree) { say(&how_to_end(Path::new("DIR"), 0)) } else { Ok(()) }
 }
 
 fn remove_limits(projects: &mut Projects, account: Account) {

@@ -6,6 +6,7 @@
 //! * JSON and the list have the exact bytes of every path.
 
 use crate::volume::closed;
+use outrider_api::command;
 use outrider_api::plural::{agreeing, plural};
 use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
@@ -105,10 +106,10 @@ impl Plan<'_> {
                 )
             }
             Some(UndoFile { path, is_in_memory }) => format!(
-                "until a server starts{}, outrider repair --revert {} {name} takes this repair \
-                 back. That file holds the volume's keys: delete it when you are done",
+                "until a server starts{}, {revert} takes this repair back. That file holds the \
+                 volume's keys: delete it when you are done",
                 if is_in_memory { " or this host reboots" } else { "" },
-                plain(path.display())
+                revert = command!("outrider repair --revert {} {}", path, self.device)
             ),
             None if report.has_loss() => "no undo file is kept: this cannot be reverted".to_owned(),
             None => return None,

@@ -13,6 +13,7 @@ use crate::size;
 use crate::volume::features;
 use crate::volume::journals::Journal;
 use crate::volume::servers::SlotState;
+use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::super_block::Super;
@@ -227,11 +228,12 @@ fn journals(text: &mut String, journals: &[Journal], observations: &Observations
 fn checksum_errors(text: &mut String, mounts: &[LocalMount]) {
     for LocalMount { at, health } in mounts {
         if let MountHealth::Responsive { corrupt: count @ 1.., .. } = health {
-            let at = plain(at.as_os_str().as_encoded_bytes());
+            let name = plain(at.as_os_str().as_encoded_bytes());
             let _ = writeln!(
                 text,
-                "\nchecksum errors at {at}: {count}; `outrider scrub --data {at}` lists the files \
-                 that are still corrupt"
+                "\nchecksum errors at {name}: {count}; `{scrub}` lists the files that are still \
+                 corrupt",
+                scrub = command!("outrider scrub --data {}", at)
             );
         }
     }

@@ -9,6 +9,7 @@ use super::losses::Losses;
 use super::status::Status;
 use super::{NodeHandle, setup};
 use crate::failure::Failure;
+use outrider_api::command;
 use outrider_core::client::node::{MountConfig, MountState};
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::{MountNode, NewClient};
@@ -112,10 +113,11 @@ impl Rejoiner {
 
         // An incident keeps only the start of a message, and the mount point may be long.
         let awaited = node.with(|client, _| client.rejoin().awaited(client));
-        let dir = dir.display();
+        let name = dir.display();
         let message = format!(
-            "an evicted mount has not rejoined: {dir} waits for {awaited}, and so do all its \
-             calls. `umount -f {dir}` aborts it"
+            "an evicted mount has not rejoined: {name} waits for {awaited}, and so do all its \
+             calls. `{abort}` aborts it",
+            abort = command!("umount -f {}", dir)
         );
         fault::report(IncidentKind::Error, &[], &message);
     }

@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::volume::address::GivenAddress;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use outrider_api::command;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
@@ -62,7 +63,8 @@ pub(super) fn choose(config: &Config<'_>, volume: &Super) -> Result<Address, Fai
     if !volume.has_settings() {
         return Err(Failure::new(format!(
             "{name} lacks the feature settings, so slot {slot} cannot get the address {address}; \
-             upgrade all hosts and run outrider enable 0.2 {name}, or use outrider tune -Q"
+             upgrade all hosts and run {enable}, or use outrider tune -Q",
+            enable = command!("outrider enable 0.2 {}", device)
         )));
     }
     let blocks = QuorumBlocks::read_or_zero(&DeviceReader::open(device)?);

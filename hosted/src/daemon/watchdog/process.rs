@@ -2,6 +2,8 @@
 
 use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
 use super::restart::Restart;
+use outrider_api::command;
+use outrider_api::shell::Words;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::{Connection, SpareConnection, remove_loop_device};
 use outrider_hosted::platform::async_writes::WriteProbe;
@@ -255,8 +257,9 @@ impl WatchdogState {
             Report::Idle => return Ok(()),
             Report::Active(until) => format!(
                 "watchdog killed process {pid}: its lease expired {} ms ago, and it is \
-                 unresponsive. If its host is only busy, raise the lease: outrider tune {setting}",
-                now.since(until).as_millis()
+                 unresponsive. If its host is only busy, raise the lease: {tune}",
+                now.since(until).as_millis(),
+                tune = command!("outrider tune {}", Words(setting))
             ),
             Report::Suspended(since) => format!(
                 "watchdog killed process {pid}: its lease has expired, and its I/O has been in \

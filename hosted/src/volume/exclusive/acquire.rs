@@ -11,6 +11,7 @@ use super::holders::{System, device_number, has_foreign_users, users};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::open::{Claim, ClaimResult};
+use outrider_api::command;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::bundle::Fd;
@@ -135,8 +136,9 @@ pub(crate) fn check_writable(path: &Path, instead: &str) -> Result<(), Failure> 
         Some(_) => {
             let name = path.display();
             Err(Failure::new(format!(
-                "{name} is read-only; {instead}make it writable, with blockdev --setrw {name} or \
-                 where it is exported"
+                "{name} is read-only; {instead}make it writable, with {set} or where it is \
+                 exported",
+                set = command!("blockdev --setrw {}", path)
             )))
         }
     }
