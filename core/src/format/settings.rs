@@ -24,6 +24,9 @@ use zerocopy::little_endian::{U32, U64};
 pub const SWITCH_RESERVATIONS: u32 = 1;
 /// In [`Settings::switches`]: the device is reserved for the registered hosts.
 pub const SWITCH_RESERVED: u32 = 2;
+/// In [`Settings::switches`]: the last test has shown that the device fences a preempted host. It
+/// means nothing without [`SWITCH_RESERVED`].
+pub const SWITCH_PREEMPT_TESTED: u32 = 4;
 
 record! {
     /// The settings of a volume; all zero for none.
@@ -37,7 +40,8 @@ record! {
         /// The incompatible features.
         features: U64,
         /// Bit 0, [`SWITCH_RESERVATIONS`]: hosts register for persistent reservations. Bit 1,
-        /// [`SWITCH_RESERVED`]: the device is also reserved.
+        /// [`SWITCH_RESERVED`]: the device is also reserved. Bit 2,
+        /// [`SWITCH_PREEMPT_TESTED`]: the last test of a preempt has passed.
         switches: U32,
         /// One bit for each slot that has a voter; not 0.
         voters: u8,
@@ -57,7 +61,8 @@ pub struct Settings {
     pub blocks: u64,
     /// The incompatible features.
     pub features: u64,
-    /// Options that are turned on and off: [`SWITCH_RESERVATIONS`], [`SWITCH_RESERVED`].
+    /// Options that are turned on and off: [`SWITCH_RESERVATIONS`], [`SWITCH_RESERVED`],
+    /// [`SWITCH_PREEMPT_TESTED`].
     pub switches: u32,
     /// One bit for each slot that has a voter.
     pub voters: u8,

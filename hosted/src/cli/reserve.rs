@@ -66,7 +66,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         Action::On => switch::on(&target, force).map(|()| 0),
         Action::Off => switch::off(&target, force).map(|()| 0),
         Action::Status => status::run(&target.device, json),
-        Action::Test => test::run(&target.device, json).map(|()| 0),
+        Action::Test => test::run(&target, json).map(|()| 0),
         Action::Prune => prune::run(&target.device, force).map(|()| 0),
         Action::Hold => hold::run(&target.device).map(|()| 0),
     }

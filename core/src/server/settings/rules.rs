@@ -4,13 +4,17 @@ use super::SettingsState;
 use super::voters::{changed_slot, is_valid_step};
 use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
 use crate::format::quorum::Slot;
-use crate::format::settings::{SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings};
+use crate::format::settings::{
+    SWITCH_PREEMPT_TESTED, SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings,
+};
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{NodeId, Obstacle, Reason};
 use crate::mutant;
 use crate::quorum::{Slots, Voter};
 use crate::server::clients::members::{Member, MemberState};
+
+const KNOWN_SWITCHES: u32 = SWITCH_RESERVATIONS | SWITCH_RESERVED | SWITCH_PREEMPT_TESTED;
 
 /// Checks that `new` may follow `old`, whatever the nodes are.
 pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), ErrorCode> {
@@ -20,7 +24,7 @@ pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), Erro
     let is_valid = new.features & INCOMPAT_SETTINGS != 0
         && old.features & !new.features == 0
         && new.blocks >= old.blocks
-        && (new.switches ^ old.switches) & !(SWITCH_RESERVATIONS | SWITCH_RESERVED) == 0
+        && (new.switches ^ old.switches) & !KNOWN_SWITCHES == 0
         && is_valid_step(old, new);
     if is_valid { Ok(()) } else { Err(ErrorCode::Invalid) }
 }

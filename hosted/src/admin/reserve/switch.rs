@@ -9,7 +9,7 @@
 //!   disagree, whereas mounts might reserve each of them.
 
 use super::nodes::{self, Node};
-use super::test::{Verdict, test};
+use super::test::{Verdict, record, test};
 use crate::admin::connection::Target;
 use crate::admin::settings;
 use crate::failure::Failure;
@@ -20,7 +20,7 @@ use crate::volume::reader::Volume;
 use crate::volume::reservation::{device_error, find_volume, open_host, volume_if_any};
 use crate::volume::tune::{Overrides, Unused};
 use outrider_api::command;
-use outrider_core::format::settings::Settings;
+use outrider_core::format::settings::{SWITCH_PREEMPT_TESTED, Settings};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Host, Lock, Mode};
@@ -70,6 +70,10 @@ pub(crate) fn on(target: &Target, force: bool) -> Result<(), Failure> {
     host.device().check_whole().map_err(failed)?;
     let nodes = nodes::list(&reader, &volume, &leader)?;
     set_mode(target, Mode::Register)?;
+    if volume.settings().switches & SWITCH_PREEMPT_TESTED != 0 {
+        // The volume may have been copied to another device since that test.
+        record(target, false);
+    }
     let registered = register_all(path, &mut host, &volume, &nodes, force);
     if let Err(refusal) = registered.and_then(|()| reserve(&host).map_err(failed)) {
         return Err(undo(target, &mut host, refusal));
@@ -80,6 +84,9 @@ pub(crate) fn on(target: &Target, force: bool) -> Result<(), Failure> {
         false => nodes::running_leader(&reader, &volume)
             .and_then(|leader| test(path, &volume, &leader, &mut host)),
     };
+    if verdict.as_ref().is_ok_and(Verdict::has_passed) {
+        record(target, true);
+    }
     match verdict {
         Ok(Verdict::Fenced(fenced)) => {
             report(path, "reservations are on")?;

@@ -5,11 +5,14 @@
 //! * The command holds [`Lock::Registrar`] until it has tried, so no daemon of this host registers
 //!   meanwhile. Their writes wait, as after any preempt of a host that was not evicted.
 //! * It writes only to a block that is never used, and leaves its contents as they are.
+//! * The volume [records](record) a pass only if the device has also aborted the queued writes.
 //! * While it holds the lock, every wait has a timeout, also that for a path that hangs.
 
-use crate::admin::connection::{self, VerifiedLeader};
+use crate::admin::connection::{self, Target, VerifiedLeader};
+use crate::admin::settings;
 use crate::failure::Failure;
 use crate::volume::reservation::device_error;
+use outrider_core::format::settings::{SWITCH_PREEMPT_TESTED, Settings};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
@@ -32,8 +35,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) enum Verdict {
     /// The device refused this host's writes.
     Fenced(Fenced),
-    /// It reported the preempt, and this host could still write.
+    /// This host could still write: the device did not carry out the preempt, or it had no effect.
     Unfenced(Failure),
+}
+
+impl Verdict {
+    /// Whether the device is shown to fence a host.
+    pub(crate) fn has_passed(&self) -> bool {
+        matches!(self, Verdict::Fenced(Fenced { has_aborted: true, .. }))
+    }
 }
 
 /// A successful test.
@@ -42,6 +52,8 @@ pub(crate) struct Fenced {
     pub(crate) refused: Vec<String>,
     /// The paths that cannot be read, on which only the keys were checked.
     pub(crate) skipped: Vec<String>,
+    /// The preempt was one that aborts queued writes.
+    pub(crate) has_aborted: bool,
 }
 
 impl Fenced {
@@ -58,6 +70,21 @@ impl Fenced {
             "another host preempted this one in {ms} ms, and a write through {refused} was \
              refused; {standby}this host is registered again"
         )
+    }
+}
+
+/// Stores whether the last test has passed, for `outrider doctor`. A failure leaves the
+/// reservations as they are, so it is only logged.
+pub(crate) fn record(target: &Target, has_passed: bool) {
+    let edit = |old: &Settings| {
+        let tested = if has_passed { SWITCH_PREEMPT_TESTED } else { 0 };
+        Ok(Settings { switches: old.switches & !SWITCH_PREEMPT_TESTED | tested, ..*old })
+    };
+    if let Err(Failure { what, .. }) = settings::change(target, edit) {
+        warn(&format!(
+            "the result of the test is not recorded, which needs a leader of version 0.7 or later: \
+             {what}"
+        ));
     }
 }
 
@@ -78,14 +105,27 @@ pub(crate) fn test(
         let name = path.display();
         return Err(Failure::new(format!("this host is still registering with {name}; retry")));
     }
-    let verdict = preempt_this_host(path, volume, leader, host)
-        .and_then(|took| judge(path, host, took).map_err(failed));
+    let verdict = preempt_this_host(path, volume, leader, host).and_then(|took| match took {
+        Some(took) => judge(path, host, took).map_err(failed),
+        None => Ok(not_preempted(path)),
+    });
     host.unlock(Lock::Registrar);
     let registered = host.register_once().map_err(failed);
     match verdict? {
         verdict @ Verdict::Fenced(_) => registered.map(|()| verdict),
         verdict @ Verdict::Unfenced(_) => Ok(verdict),
     }
+}
+
+/// The verdict if another host was asked to preempt this one, and the key has stayed.
+fn not_preempted(path: &Path) -> Verdict {
+    Verdict::Unfenced(Failure::new(format!(
+        "no other host has preempted this one on {} within {} s, so the device fences no host. \
+         The logs of their mounts have the cause; if the device rejects PREEMPT AND ABORT, start \
+         the servers with a fencing program instead",
+        path.display(),
+        TIMEOUT.as_secs()
+    )))
 }
 
 /// Checks that this host, which was preempted, can write on no path.
@@ -109,20 +149,26 @@ fn judge(path: &Path, host: &LinuxHost, took: Duration) -> Result<Verdict, Error
         return Ok(Verdict::Unfenced(Failure::new(what)));
     }
     state.check_read()?;
-    if let Err(error) = state.check_abort() {
+    let abort = state.check_abort();
+    if let Err(error) = &abort {
         warn(&format!("{}: {error}", path.display()));
     }
-    Ok(Verdict::Fenced(Fenced { preempt_ms: took.as_millis() as u64, refused, skipped }))
+    Ok(Verdict::Fenced(Fenced {
+        preempt_ms: took.as_millis() as u64,
+        refused,
+        skipped,
+        has_aborted: abort.is_ok(),
+    }))
 }
 
 /// Asks the leader for the preempt, and waits until this host's key is gone from a path. Returns
-/// the time.
+/// the time, or `None` if the key stays.
 fn preempt_this_host(
     path: &Path,
     volume: &Super,
     leader: &VerifiedLeader,
     host: &LinuxHost,
-) -> Result<Duration, Failure> {
+) -> Result<Option<Duration>, Failure> {
     let name = path.display();
     let began = BootClock.now();
 
@@ -143,12 +189,24 @@ fn preempt_this_host(
     let state = || host.device().state().map_err(|error| device_error(path, "test", &error));
     while state()?.lists(host.key()) {
         if !polling.pause() {
-            return Err(Failure::new(format!(
-                "no other host has preempted this one on {name} within {} s; see the logs of \
-                 their mounts",
-                TIMEOUT.as_secs()
-            )));
+            return Ok(None);
         }
     }
-    Ok(BootClock.now().since(began))
+    Ok(Some(BootClock.now().since(began)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Fenced, Verdict, not_preempted};
+
+    #[test]
+    fn only_a_preempt_with_abort_passes() {
+        let fenced = |has_aborted| {
+            let (refused, skipped) = Default::default();
+            Verdict::Fenced(Fenced { preempt_ms: 1, refused, skipped, has_aborted })
+        };
+        assert!(fenced(true).has_passed());
+        assert!(!fenced(false).has_passed());
+        assert!(matches!(not_preempted("/dev/sdb".as_ref()), Verdict::Unfenced(_)));
+    }
 }

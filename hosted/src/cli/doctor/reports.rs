@@ -105,6 +105,7 @@ pub(super) struct Program {
 pub(super) struct Reservations {
     pub(super) setting: String,
     pub(super) supported: bool,
+    pub(super) tested: bool,
     #[serde(deserialize_with = "Option::deserialize")]
     pub(super) problem: Option<String>,
     #[serde(deserialize_with = "Option::deserialize")]

@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use crate::output::{self, heading, table};
 use crate::volume::device::DeviceReader;
 use crate::volume::reservation::open_host;
+use outrider_core::format::settings::SWITCH_PREEMPT_TESTED;
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::Mode;
 use outrider_hosted::platform::reservation::{Error, LinuxHost, Protocol, Reservation};
@@ -86,11 +87,18 @@ pub(super) fn run(path: &Path, json: bool) -> Result<u8, Failure> {
         Mode::Register => "changing",
         Mode::Enforce => "on",
     };
+    let is_tested =
+        mode == Mode::Enforce && volume.settings().switches & SWITCH_PREEMPT_TESTED != 0;
     if json {
-        output::show(&report(setting, problem, &found, &nodes), true)?;
+        let mut report = report(setting, problem, &found, &nodes);
+        report["tested"] = is_tested.into();
+        output::show(&report, true)?;
     } else {
         let problem = problem.map_or(String::new(), |problem| format!(", but {problem}"));
-        let text = format!("{name}: reservations are {setting}{problem}\n");
+        let mut text = format!("{name}: reservations are {setting}{problem}\n");
+        if mode == Mode::Enforce {
+            let _ = writeln!(text, "a test has passed: {}", if is_tested { "yes" } else { "no" });
+        }
         output::put((text + &describe(&found, &nodes)).as_bytes())?;
     }
     Ok(problem.is_some().into())
