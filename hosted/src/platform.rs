@@ -12,6 +12,7 @@ pub mod memory;
 pub mod net;
 pub mod node;
 pub mod pause;
+pub mod requirements;
 pub mod reservation;
 mod sysfs;
 pub mod wait;

@@ -18,6 +18,7 @@ use outrider_core::format::super_block::{
 use outrider_hal::{BLOCK_BYTES, Endpoint};
 use outrider_hosted::duration;
 use outrider_hosted::platform::layers::{self, Hazard};
+use outrider_hosted::platform::requirements;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -154,6 +155,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let config = Config { voters, limits, label, uuid: options.uuid, size, force, features };
     let (uuid, blocks) = create(path, &config)?;
     record_names(path, &addresses)?;
+    device_number(path).into_iter().for_each(requirements::warn);
     for hazard in device_number(path).map(layers::hazards).unwrap_or_default() {
         match hazard {
             Hazard::Stateful(why) => log::warn(&format!("{why}. {}", layers::REMEDY)),

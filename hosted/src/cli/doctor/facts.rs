@@ -11,6 +11,7 @@ use crate::volume::reader::Volume;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
 use outrider_hosted::platform::layers::{Hazard, hazards};
+use outrider_hosted::platform::requirements::{Unmet, unmet};
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount};
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::timed_call::with_timeout;
@@ -94,7 +95,7 @@ pub(super) struct Facts {
     pub(super) device: String,
     /// This user may not read the device.
     pub(super) is_denied: bool,
-    /// The last four fields are unknown.
+    /// The last five fields are unknown.
     pub(super) is_partial: bool,
     /// The reports of `status`, `print super` and `reserve status`.
     pub(super) status: Answer,
@@ -106,6 +107,8 @@ pub(super) struct Facts {
     pub(super) write_delay: Option<WriteDelay>,
     /// Likewise.
     pub(super) hazards: Option<Vec<Hazard>>,
+    /// The requirements that the device does not meet.
+    pub(super) unmet: Vec<Unmet>,
     /// One for each server on this host that can be examined.
     pub(super) fencing_programs: Vec<FencingProgram>,
     pub(super) mounts: Vec<Mount>,
@@ -132,11 +135,12 @@ impl Facts {
                 programs,
                 delay,
                 device_number(&device).map(hazards),
+                device_number(&device).map(unmet).unwrap_or_default(),
                 mounts_of(&device, table),
             )
         });
         let is_partial = local.is_err();
-        let (is_denied, fencing_programs, write_delay, hazards, mut mounts) =
+        let (is_denied, fencing_programs, write_delay, hazards, unmet, mut mounts) =
             local.unwrap_or_default();
         let ask = |it: &Mount| {
             ["counters", "locks"]
@@ -161,6 +165,7 @@ impl Facts {
             public_snapshots: public_snapshots.ok().and_then(Result::ok),
             write_delay,
             hazards,
+            unmet,
             fencing_programs,
             mounts,
         }

@@ -7,6 +7,7 @@ use super::{limitations, volume};
 use crate::daemon::fence::start_obstacle;
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use outrider_hosted::platform::layers::Hazard;
+use outrider_hosted::platform::requirements::Unmet;
 use outrider_hosted::sys::kernel::Kernel;
 use serde_json::{Value, json};
 use std::fs;
@@ -30,7 +31,7 @@ fn status(leader: &Value) -> Value {
 fn reservations(setting: &str, problem: Option<&str>, registered: bool) -> Value {
     json!({
         "setting": setting, "supported": true, "problem": problem, "registered": registered,
-        "persists": null,
+        "persists": null, "tested": true,
     })
 }
 
@@ -45,6 +46,7 @@ fn facts() -> Facts {
         is_partial: false,
         write_delay: None,
         hazards: None,
+        unmet: Vec::new(),
         fencing_programs: Vec::new(),
         mounts: Vec::new(),
     }
@@ -82,6 +84,12 @@ fn each_layer_with_state_is_a_warning() {
 }
 
 #[test]
+fn unmet_requirement_of_the_device_is_an_error() {
+    let unmet = vec![Unmet { finding: "It is zoned.".to_owned(), remedy: "Use another." }];
+    assert_eq!(levels(&volume::check(&Facts { unmet, ..facts() }), "device"), "error");
+}
+
+#[test]
 fn limitations_follow_the_kernel() {
     let (kind, option_list) = ("fuseblk.outrider".to_owned(), Some("rw".to_owned()));
     let mount = Mount { kind, option_list, ..Mount::default() };
@@ -109,6 +117,14 @@ fn fencing_is_sound_only_if_it_was_seen() {
         let reservations = Ok(reservations("on", problem, registered));
         assert_eq!(level(Facts { reservations, ..facts() }), expected);
     }
+}
+
+#[test]
+fn reservations_without_a_passed_test_are_a_warning() {
+    let mut report = reservations("on", None, true);
+    report["tested"] = false.into();
+    let remarks = volume::check(&Facts { reservations: Ok(report), ..facts() });
+    assert_eq!(levels(&remarks, "fencing"), "warning");
 }
 
 #[test]
