@@ -177,7 +177,6 @@ impl<'m> Waiters<'m> {
     pub(super) fn answer(&mut self, slot: u32, verdict: Verdict) {
         let waiter = self[slot];
         self.table.update(slot, |waiter| waiter.verdict = Some(verdict));
-        mutant!(GrantWakesNoWaiter => return);
         if waiter.is_blocked() {
             self.wake_group(&waiter);
         }
@@ -226,6 +225,7 @@ impl<'m> Waiters<'m> {
 
     /// Makes the first of the group due that a waiter has just left.
     fn wake_group(&mut self, left: &Waiter) {
+        mutant!(GrantWakesNoWaiter => return);
         let FileLock { file, kind, span, .. } = left.lock;
         let key = |seq| Key::Group(file, left.rank, kind, (span.first, span.last, seq));
         if let Some(slot) = self.table.first(key(0)..=key(u64::MAX)) {
