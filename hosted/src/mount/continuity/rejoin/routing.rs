@@ -463,7 +463,7 @@ impl<'m> Rejoin<'m> {
         }
     }
 
-    /// Submits a request of this module's, without a check of permissions. `None` if it is rejected.
+    /// Submits a request of this module's, which needs no permission. `None` if it is rejected.
     fn submit_own(
         &mut self,
         mount: &mut Mount<'m>,
