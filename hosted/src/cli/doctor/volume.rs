@@ -4,6 +4,7 @@ use super::facts::{Facts, FencingProgram};
 use super::remark::{Level, Remark};
 use super::reports::{Printed, Program, Reservations, Status, parse};
 use crate::health::conditions::Severity;
+use outrider_api::command;
 use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
@@ -37,6 +38,8 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
     remarks.extend(facts.hazards.as_deref().map(layers).unwrap_or_default());
+    remarks
+        .extend(facts.unmet.iter().map(|it| Level::Error.remark("device", &it.finding, it.remedy)));
     remarks.extend(advice(status));
     if status.has_feature("snapshots") {
         remarks.push(snapshots(facts));
@@ -51,8 +54,11 @@ fn state(facts: &Facts, status: &Status) -> Remark {
     let problems = status.conditions.iter().filter(|it| it.severity != Severity::Advice.name());
     let mut remedies: Vec<&str> = problems.map(|it| it.remedy.as_str()).collect();
     remedies.dedup();
-    let remedy =
-        format!("{} `outrider status {}` has the details.", remedies.join(" "), facts.device);
+    let remedy = format!(
+        "{} `{status}` has the details.",
+        remedies.join(" "),
+        status = command!("outrider status {}", facts.device)
+    );
     match status.state.as_str() {
         "healthy" => Remark::ok("state", &finding),
         "degraded" => Level::Warning.remark("state", &finding, &remedy),
@@ -129,7 +135,10 @@ fn snapdir(facts: &Facts) -> impl Iterator<Item = Remark> {
 
 fn fencing(facts: &Facts, status: &Status) -> Remark {
     let (device, programs) = (&facts.device, &facts.fencing_programs);
-    let details = format!("`outrider reserve status {device}` has the details.");
+    let details = format!(
+        "`{status}` has the details.",
+        status = command!("outrider reserve status {}", device)
+    );
     let reservations = match parse::<Reservations>(&facts.reservations) {
         Ok(reservations) => reservations,
         Err(why) => {
@@ -155,7 +164,7 @@ fn fencing(facts: &Facts, status: &Status) -> Remark {
         let finding = "Reservations are off, and a server on this host has no fencing program. A \
              late write of an evicted host can overwrite newer data.";
         let remedy = match reservations.supported {
-            true => format!("Run `outrider reserve on {device}`."),
+            true => format!("Run `{on}`.", on = command!("outrider reserve on {}", device)),
             false => "Start each server with `--fence PROGRAM`, since this device has no \
              reservations. A volume that only one host uses needs neither."
                 .to_owned(),
@@ -177,7 +186,18 @@ fn reservations_on(device: &str, reservations: &Reservations) -> Remark {
     if reservations.registered != Some(true) {
         let finding = "Reservations are on, but this host is not registered, so it can neither \
              write nor preempt.";
-        let remedy = format!("Mount the volume as root, and run `outrider reserve test {device}`.");
+        let remedy = format!(
+            "Mount the volume as root, and run `{test}`.",
+            test = command!("outrider reserve test {}", device)
+        );
+        Level::Warning.remark("fencing", finding, &remedy)
+    } else if !reservations.tested {
+        let finding = "Reservations are on, but no test has shown that the device can preempt a \
+             host. Some cloud disks cannot, and the files of a dead host then wait.";
+        let remedy = format!(
+            "Mount the volume on a second host, and run `{test}`.",
+            test = command!("outrider reserve test {}", device)
+        );
         Level::Warning.remark("fencing", finding, &remedy)
     } else if reservations.persists == Some(false) {
         let finding = "Reservations are on, but the device forgets them when it loses power. A \
@@ -227,8 +247,9 @@ fn standby(facts: &Facts, status: &Status) -> Remark {
     let servers = status.voters.iter().filter(|it| running.contains(&it.slot));
     let hosts: BTreeSet<&str> = servers.filter_map(|it| it.host.as_deref()).collect();
     let remedy = format!(
-        "On another host, run `outrider server --slot NR --address ADDR:PORT \
-             {device}`. If the slot is new, then run `outrider servers add NR {device}`."
+        "On another host, run `{start}`. If the slot is new, then run `{add}`.",
+        start = command!("outrider server --slot NR --address ADDR:PORT {}", device),
+        add = command!("outrider servers add NR {}", device)
     );
     match (running.len(), hosts.len()) {
         (0 | 1, _) => {
@@ -254,8 +275,8 @@ fn redundancy(facts: &Facts, status: &Status) -> Remark {
     let finding = "The volume lacks the feature redundancy, so one bad metadata block loses \
              files.";
     let remedy = format!(
-        "Stop all mounts and servers, and run `outrider tune -O redundancy {}`.",
-        facts.device
+        "Stop all mounts and servers, and run `{tune}`.",
+        tune = command!("outrider tune -O redundancy {}", facts.device)
     );
     Level::Warning.remark("redundancy", finding, &remedy)
 }

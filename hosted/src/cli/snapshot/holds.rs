@@ -12,6 +12,7 @@ use crate::admin::snapshots::holds::{Holds, kept_for, narrow, show_hold};
 use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::{missing, now_s};
 use crate::failure::Failure;
+use outrider_api::command;
 use outrider_api::time_units;
 use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;
@@ -41,12 +42,15 @@ pub(super) fn hold(mut named: Named, time_s: Option<u32>, is_driver: bool) -> Re
     if let Some(deleter) = deleter(&snapshot)
         && !is_drivers_own
     {
-        let at = snapshots.mounted.as_deref().unwrap_or(Path::new("MOUNT")).display();
+        let at = snapshots.mounted.as_deref().unwrap_or(Path::new("MOUNT"));
         return Err(Failure::new(format!(
             "the snapshot {name:?} cannot be held, because {deleter} deletes it. To keep its \
-             files, run outrider clone {at}/.snapshots/{}/DIR {at}/COPY. It also stays for as \
-             long as outrider snapshot mount shows it",
-            name.as_str()
+             files, run {clone}. It also stays for as long as outrider snapshot mount shows it",
+            clone = command!(
+                "outrider clone {} {}",
+                at.join(".snapshots").join(name.as_str()).join("DIR"),
+                at.join("COPY")
+            )
         )));
     }
 
