@@ -95,8 +95,8 @@ storageClass:
   name: ""
   default: false
   reclaimPolicy: Delete
-  # Strings: `mode` of a new claim (default "0777"), `bytesPerInode` (default "16384"), and
-  # `trashTime` (default: the controller's).
+  # Strings: `mode` of a new claim (default "0777"), `bytesPerInode` (default "16384"),
+  # `trashTime` (default: the controller's), and `enforceReadWriteOnce` (default "true").
   parameters: {}
   # `ro`. Also `noexec`, `nodev`, `nosuid` and `noatime`, which a container runtime may clear.
   mountOptions: []

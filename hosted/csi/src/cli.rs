@@ -5,7 +5,7 @@ use crate::kubernetes::api::Endpoint;
 use crate::kubernetes::objects::check_unused;
 use crate::rollout::Rollout;
 use crate::state::State;
-use crate::{node, process, server, supervisor};
+use crate::{guards, node, process, server, supervisor};
 use clap::Parser;
 use outrider_hosted::sys::log;
 use std::path::PathBuf;
@@ -75,6 +75,8 @@ enum Command {
     TryProgram { pid: String, program: PathBuf },
     #[command(hide = true)]
     Background { arguments: Vec<String> },
+    #[command(hide = true)]
+    Guard,
 }
 
 /// Runs the command in this process's arguments.
@@ -100,6 +102,7 @@ pub fn run() -> ExitCode {
             endpoint.connect().and_then(|api| check_unused(&api, &driver))
         }
         Command::TryProgram { pid, program } => node::upgrade::try_program(&pid, &program),
+        Command::Guard => guards::run(),
         Command::Background { arguments } => {
             let Err(error) = process::exec_background(&arguments);
             log::command_error(error.message());

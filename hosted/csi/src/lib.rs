@@ -14,6 +14,7 @@ mod cli;
 mod controller;
 mod error;
 mod grpc;
+mod guards;
 mod kubernetes;
 pub mod messages;
 mod metrics;

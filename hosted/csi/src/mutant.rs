@@ -27,6 +27,10 @@ pub(crate) enum Mutant {
     OnlyCopyNotSpared,
     /// A snapshot counts for the namespace of its claim, whichever has asked for it.
     SnapshotsCountForOwner,
+    /// A node takes a ReadWriteOnce claim that another still writes.
+    SecondWriterAdmitted,
+    /// A node that has lost a ReadWriteOnce claim in an eviction can still change it.
+    FormerWriterUnguarded,
 }
 
 impl Mutant {

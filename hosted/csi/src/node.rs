@@ -1,11 +1,12 @@
 //! The node plugin: it registers with kubelet, serves the Node service, and upgrades the mount. It
-//! keeps no state, so pods do not notice its restart.
+//! keeps no state in memory, so pods do not notice its restart.
 
 mod bind;
 mod read_only;
 mod statistics;
 mod targets;
 pub(crate) mod upgrade;
+mod written;
 
 use crate::error::{Context, Result};
 use crate::grpc::Services;
@@ -17,6 +18,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use targets::Targets;
+use written::Written;
 
 const GET_VOLUME_STATS: i32 = 2;
 const VOLUME_CONDITION: i32 = 4;
@@ -63,7 +65,10 @@ pub(crate) fn run(options: Options) -> Result<()> {
     let mut all = vec![GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER];
     all.extend((!recursive_fs_group).then_some(VOLUME_MOUNT_GROUP));
     crate::metrics::UNPROTECTED_TARGETS.set(0);
-    let (targets, statistics) = (Targets::new(state.clone()), Statistics::new(state.clone()));
+    let written = Arc::new(Written::new(state.clone(), node.clone()));
+    let targets = Targets::new(state.clone(), Arc::clone(&written));
+    let statistics = Statistics::new(state.clone());
+    std::thread::spawn(move || written.watch());
     std::thread::spawn(move || upgrade::run(&state));
     Services::new(&driver, Arc::new(targets))
         .constant("/pluginregistration.Registration/GetInfo", info)

@@ -6,22 +6,26 @@
 //! | `ro` | that of its read-only mount. The node plugin creates it to ask for that mount |
 //! | `clients` | the mounts' records, by which a later mount fences one that was killed |
 //! | `bin/outrider` | the program that the mount runs, and reloads |
+//! | `written` | an empty file for each ReadWriteOnce claim that this node writes |
 //! | `publish.lock` | shared while a claim is being published; exclusive for the unmount |
 //! | `install.lock` | exclusive while the program is replaced |
 //! | `supervisor.lock` | exclusive while a supervisor runs |
 
 use crate::error::{Context, Result, unless};
 use crate::volume::Mounted;
+use crate::volume::id::Name;
 use outrider_api::xattr::{self, PID_XATTR};
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
 use rustix::fs::{FlockOperation, Mode, flock, mkdir};
 use rustix::io::Errno;
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use tonic::Status;
 use uuid::Uuid;
 
+const WRITTEN: &str = "written";
 pub(crate) const PUBLISH_LOCK: &str = "publish.lock";
 pub(crate) const INSTALL_LOCK: &str = "install.lock";
 pub(crate) const SUPERVISOR_LOCK: &str = "supervisor.lock";
@@ -98,7 +102,35 @@ impl State {
 
     /// Delays the unmount until the file is closed. UNAVAILABLE if the mount is to stop.
     pub(crate) fn lock_publishing(&self) -> Result<File> {
-        self.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)?.ok_or_else(stopping)
+        self.try_lock_publishing()?.ok_or_else(stopping)
+    }
+
+    /// The same, with `None` if the mount is to stop.
+    pub(crate) fn try_lock_publishing(&self) -> Result<Option<File>> {
+        self.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)
+    }
+
+    /// The claims of which this node may be the writer.
+    pub(crate) fn written_claims(&self) -> Result<Vec<Name>> {
+        let dir = self.dir.join(WRITTEN);
+        let entries =
+            match fs::read_dir(&dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+                entries => entries.cannot(format!("read {dir:?}"))?,
+            };
+        Ok(entries.iter().filter_map(|it| Name::parse(it.file_name().to_str()?)).collect())
+    }
+
+    /// Adds a claim to those. It need not be durable: a reboot also ends the mount's client.
+    pub(crate) fn list_written(&self, name: &Name) -> Result<()> {
+        let dir = self.dir.join(WRITTEN);
+        unless(Errno::EXIST, mkdir(&dir, Mode::RWXU)).cannot(format!("create {dir:?}"))?;
+        fs::write(dir.join(name.as_str()), "").cannot(format!("create a file in {dir:?}"))
+    }
+
+    pub(crate) fn unlist_written(&self, name: &Name) -> Result<()> {
+        let path = self.dir.join(WRITTEN).join(name.as_str());
+        fs::remove_file(&path).cannot(format!("remove {path:?}"))
     }
 
     /// Atomically replaces the installed `outrider`, if `check` accepts the copy. The caller

@@ -64,6 +64,8 @@ pub(crate) fn run(options: Options) -> Result<()> {
         let servers = CrashedServers { state: state.clone(), device: options.device };
         std::thread::spawn(move || servers.watch());
     }
+    let guarded = state.clone();
+    std::thread::spawn(move || crate::guards::keep(&guarded));
     let mut supervisor = Supervisor { state, stop, writable, read_only, publish_lock: None };
     let mut errors = ErrorLog::default();
     loop {

@@ -4,6 +4,7 @@
 //! kubernetes/                   only root can enter it
 //!   claims/NAME/                has the claim's record as an attribute
 //!   claims/NAME/data/           the top of a project, and all that pods see
+//!   claims/NAME/writer.lock     see `writers`
 //!   trash/NAME@SECONDS/         a claim that was deleted at that time
 //!   snapshots/NAME/data/        the files of a VolumeSnapshot
 //!   building/claims/NAME/       a job, which becomes a claim
@@ -33,5 +34,6 @@ pub(crate) mod snapshots;
 pub(crate) mod temporary;
 pub(crate) mod trash;
 pub(crate) mod walk;
+pub(crate) mod writers;
 
 pub(crate) use mounted::{Lock, Mounted};

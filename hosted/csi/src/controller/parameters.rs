@@ -39,7 +39,12 @@ pub(super) fn parse_trash_time(text: &str) -> std::result::Result<Duration, Stri
 
 /// The record of a claim with these parameters, and no size yet.
 pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
-    let mut settings = Settings { mode: 0o777, bytes_per_inode: 16 << 10, trash_time_s: None };
+    let mut settings = Settings {
+        mode: 0o777,
+        bytes_per_inode: 16 << 10,
+        trash_time_s: None,
+        enforces_read_write_once: true,
+    };
     for (key, value) in parameters {
         let bad =
             |why: &str| Status::invalid_argument(format!("parameter {key:?} = {value:?}: {why}"));
@@ -56,13 +61,20 @@ pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
                 let time = parse_trash_time(value).map_err(|why| bad(&why))?;
                 settings.trash_time_s = Some(time.as_secs());
             }
+            "enforceReadWriteOnce" => {
+                let enforces = value.parse().map_err(|_| bad("give true or false"))?;
+                settings.enforces_read_write_once = enforces;
+            }
             FS_TYPE => {}
             CLAIM_NAMESPACE | CLAIM_NAME | VOLUME_NAME => {
                 if value.len() > OBJECT_NAME_BYTES_MAX {
                     return Err(bad("the name is too long"));
                 }
             }
-            _ => return Err(bad("the known parameters are mode, bytesPerInode and trashTime")),
+            _ => {
+                return Err(bad("the known parameters are mode, bytesPerInode, trashTime and \
+                                enforceReadWriteOnce"));
+            }
         }
     }
     let [namespace, name] = [CLAIM_NAMESPACE, CLAIM_NAME].map(|key| parameters.get(key).cloned());

@@ -12,11 +12,14 @@ use tonic::Status;
 const OPTIONS: [&str; 6] = ["ro", "noexec", "rw", "nodev", "nosuid", "noatime"];
 
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Access {
     pub(crate) is_read_only: bool,
     pub(crate) is_noexec: bool,
     /// The node may have only one target of the claim.
     pub(crate) is_exclusive: bool,
+    /// The claim is ReadWriteOnce or ReadWriteOncePod.
+    pub(crate) is_single_node: bool,
     /// The pod's `fsGroup`.
     pub(crate) group: Option<u32>,
 }
@@ -49,6 +52,10 @@ impl Access {
             is_read_only: only_reads || options.contains(&"ro"),
             is_noexec: options.contains(&"noexec"),
             is_exclusive: mode == SINGLE_NODE_SINGLE_WRITER,
+            is_single_node: matches!(
+                mode,
+                SINGLE_NODE_WRITER | SINGLE_NODE_SINGLE_WRITER | SINGLE_NODE_MULTI_WRITER
+            ),
             group,
         })
     }

@@ -4,13 +4,14 @@
 //!
 //! * The mount table is the only record of the targets.
 //! * Unpublishing sends no request to the mount, so it works while that is dead or has no server.
-//!   It removes no file.
+//!   It removes no file. [`Written`] releases a ReadWriteOnce claim afterwards.
 //! * Kubelet repeats each publish. For a current target, that too sends no request to the mount.
 //! * A dead target is covered, not detached: a container that started in between would write to
 //!   the node's own disk. So is a read-only one whose volume has become writable.
 
 use super::bind::bind;
 use super::read_only::{self, Unprotected};
+use super::written::Written;
 use crate::error::{Context, Result, unless};
 use crate::grpc::access::Access;
 use crate::grpc::in_progress::InProgress;
@@ -18,14 +19,14 @@ use crate::messages::{Empty, NodePublishVolumeRequest, TargetRequest};
 use crate::state::{State, stopping};
 use crate::volume::claims;
 use crate::volume::dir::Dir;
-use crate::volume::id::{Source, TOP};
+use crate::volume::id::{Name, Source, TOP};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve};
 use rustix::fs::{Mode, OFlags, ResolveFlags, mkdir, openat2, rmdir};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use std::path::{Component, Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use tonic::{Code, Status};
 
 pub(super) struct Targets {
@@ -34,12 +35,14 @@ pub(super) struct Targets {
     /// Held from reading the mount table until the new target is in it.
     attaching: Mutex<()>,
     unprotected: Unprotected,
+    written: Arc<Written>,
 }
 
 impl Targets {
-    pub(super) fn new(state: State) -> Targets {
+    pub(super) fn new(state: State, written: Arc<Written>) -> Targets {
         Targets {
             state,
+            written,
             calls: InProgress::default(),
             attaching: Mutex::new(()),
             unprotected: Unprotected::default(),
@@ -94,7 +97,13 @@ impl Targets {
         if needs_superblock && let Some(volume) = read_only::open(&self.state)? {
             data = claims::open(&volume, source)?;
         }
-        self.attach(source, &data, target, access)
+        let attach = || self.attach(source, &data, target, access);
+        match source {
+            Source::Claim(name) if access.is_single_node && !access.is_read_only => {
+                self.written.acquire(&volume, name, attach)
+            }
+            Source::Claim(_) | Source::Static(_) => attach(),
+        }
     }
 
     /// Fails if the request conflicts with a target that exists.
@@ -152,6 +161,9 @@ impl Targets {
         detach(&target)?;
         self.unprotected.update(&target, false);
         unless(Errno::NOENT, rmdir(&target)).cannot(format!("remove {target:?}"))?;
+        if let Some(name) = Name::of_id(&request.volume_id, self.state.uuid()) {
+            self.written.await_release(&name)?;
+        }
         Ok(Empty {})
     }
 }

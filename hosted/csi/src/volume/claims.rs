@@ -13,11 +13,12 @@ use super::dir::Dir;
 use super::id::{CLAIMS, DATA, Name, Source, TOP, TRASH};
 use super::metadata_quotas;
 use super::mounted::{Lock, Mounted};
+use super::writers;
 use crate::error::{Context, Result, had_space};
 use crate::process::{output, outrider};
-use outrider_api::command;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::UNFINISHED;
+use outrider_api::{command, shell};
 use outrider_hosted::sys::log;
 use rustix::fs::{Gid, Mode, fchmod, fchown, fstat};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,22 @@ pub(crate) struct Settings {
     /// The time in the trash, in place of the controller's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) trash_time_s: Option<u64>,
+    /// A new claim gets [a writer](super::writers), which alone decides from then on.
+    #[serde(default)]
+    pub(crate) enforces_read_write_once: bool,
+}
+
+impl Settings {
+    /// Whether a claim with these satisfies a request for those. A version that enforces nothing
+    /// may have begun it.
+    pub(crate) fn satisfy(self, wanted: Settings) -> bool {
+        Settings { enforces_read_write_once: wanted.enforces_read_write_once, ..self } == wanted
+    }
+
+    /// Applies those that concern the directory of a new claim.
+    pub(super) fn prepare(self, claim: &Dir) -> Result<()> {
+        if self.enforces_read_write_once { writers::restrict(claim) } else { Ok(()) }
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,6 +85,7 @@ pub(crate) fn create(volume: &Mounted, name: &Name, record: Record) -> Result<Re
     data.remove_attribute("system.posix_acl_access")?;
     fchown(&data, None, Some(Gid::ROOT)).cannot("set the claim's group")?;
     fchmod(&data, Mode::from_raw_mode(record.settings.mode)).cannot("set the claim's mode")?;
+    record.settings.prepare(&claim)?;
     store(&claim, &data, &record)?;
     log::notice(&format!("created claim {} with {} bytes", name.as_str(), record.bytes));
     Ok(record)
@@ -182,7 +200,7 @@ fn not_found(volume: &Mounted, source: &Source) -> Status {
     let remedy = |entry: String| {
         format!(
             "; it is in the trash, so run {restore}",
-            restore = command!("outrider-csi trash restore {}", outrider_api::shell::Name(&entry))
+            restore = command!("outrider-csi trash restore {}", shell::Name(&entry))
         )
     };
     match in_trash(volume, source).map(|entry| entry.map(remedy).unwrap_or_default()) {

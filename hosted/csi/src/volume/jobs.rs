@@ -250,6 +250,7 @@ impl Job {
         match self.target.kind {
             Kind::Snapshot => self.publish(volume),
             Kind::Claim => {
+                self.request.record.settings.prepare(&self.dir)?;
                 self.dir.set_attribute(RECORD, &self.request.record)?;
                 self.dir.sync()
             }

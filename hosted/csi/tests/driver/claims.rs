@@ -94,7 +94,10 @@ fn bad_requests_get_their_codes_and_change_nothing() {
         for name in ["", ".", "..", "a/data", "../claims/a", "a\n"] {
             controller.delete(&format!("{UUID}/{name}")).unwrap();
         }
-        assert_eq!(node.sh("cd mnt/kubernetes/claims; find"), ".\n./a\n./a/data");
+        assert_eq!(
+            node.sh("cd mnt/kubernetes/claims; find | LC_ALL=C sort"),
+            ".\n./a\n./a/data\n./a/writer.lock"
+        );
 
         let is_confirmed = |id: &str, capability| {
             let request = ValidateVolumeCapabilitiesRequest {

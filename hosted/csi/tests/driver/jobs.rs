@@ -107,7 +107,7 @@ fn controller_that_is_killed_at_any_step_finishes_and_cleans_up() {
             }
         }
         let entries = "cd mnt/kubernetes; ls -A snapshots/* claims/c* | grep -v : | sort -u";
-        assert_eq!(node.sh(entries), "data\nlock");
+        assert_eq!(node.sh(entries), "data\nlock\nwriter.lock");
     });
 }
 

@@ -20,5 +20,6 @@ mod snapshots;
 mod targets;
 mod timers;
 mod trash;
+mod writers;
 
 outrider_cluster::isolate_mounts!();
