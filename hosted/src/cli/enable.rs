@@ -41,6 +41,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let reader = DeviceReader::open(&target.device)?;
     let (volume, name) = (reader.volume()?, reader.name());
     let found = *volume.settings();
+    let wanted = features::with_implied(wanted, found.features);
     let offline = |names: &str| {
         format!(
             "{names} cannot be enabled while a volume is in use; unmount it everywhere, stop its \
@@ -67,7 +68,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let note = match new {
         _ if new & INCOMPAT_JOURNALS != 0 => "; later mounts use the journals",
-        INCOMPAT_QUOTAS => "; outrider quota scan counts the existing files",
+        _ if new & INCOMPAT_QUOTAS != 0 => "; outrider quota scan counts the existing files",
         INCOMPAT_CHECKSUMS => "; outrider checksums add -r protects the existing files",
         _ => "",
     };

@@ -195,7 +195,8 @@ fn changes(
     let voters = addresses.map(|addresses| mkfs::endpoints(addresses, enabled)).transpose()?;
     let Options { lease_ms, recovery_ms, io_lifetime_ms, .. } = *options;
     let label = options.label.map(|label| label.0);
-    let features = options.features() & !INCOMPAT_REDUNDANCY;
+    let features = features::with_implied(options.features(), found.settings().features)
+        & !INCOMPAT_REDUNDANCY;
     let changes = Changes {
         voters,
         label,

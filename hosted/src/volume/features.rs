@@ -2,8 +2,8 @@
 
 use outrider_core::format::features::{
     FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CLONES, INCOMPAT_DECLARATIONS,
-    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS,
-    INCOMPAT_SNAPSHOTS,
+    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN,
+    INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
 };
 
 /// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
@@ -60,6 +60,15 @@ pub(crate) fn parse(name: &str) -> Result<Feature, String> {
     Ok(Feature { bit: feature.bit | needed, ..feature })
 }
 
+/// The features to add for a request of `wanted`, on a volume that has `present`.
+///
+/// New quotas come with `metadata-quotas`, because without it one user can fill the volume. A
+/// volume that has quotas already stays as it is, so that a repeated command changes nothing.
+pub(crate) fn with_implied(wanted: u64, present: u64) -> u64 {
+    let adds_quotas = wanted & !present & INCOMPAT_QUOTAS != 0;
+    if adds_quotas { wanted | INCOMPAT_METADATA_QUOTAS } else { wanted }
+}
+
 fn find(name: &str) -> Result<Feature, String> {
     let found = FEATURES.iter().chain([&SET_0_2]).find(|feature| feature.name == name);
     found.copied().ok_or_else(|| {
@@ -90,7 +99,10 @@ impl Choice {
     /// These features, with this entry applied.
     pub(crate) fn apply(self, features: u64) -> u64 {
         match self {
-            Choice::With(bits) => features | bits,
+            Choice::With(bits) => features | with_implied(bits, features),
+            Choice::Without(INCOMPAT_QUOTAS) => {
+                features & !(INCOMPAT_QUOTAS | INCOMPAT_METADATA_QUOTAS)
+            }
             Choice::Without(INCOMPAT_CLONES) => features & !(INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS),
             Choice::Without(bits) => features & !bits,
         }
@@ -115,6 +127,17 @@ mod tests {
         let both = apply(0, "snapshots");
         assert_eq!(names(both), ["clones", "snapshots"]);
         assert_eq!([apply(both, "^snapshots"), apply(both, "^clones")], [apply(0, "clones"), 0]);
+    }
+
+    #[test]
+    fn only_new_quotas_come_with_metadata_quotas() {
+        let apply = |bits, text| Choice::parse(text).unwrap().apply(bits);
+        let both = apply(0, "quotas");
+        assert_eq!(names(both), ["quotas", "metadata-quotas"]);
+        assert_eq!(apply(both, "^quotas"), 0);
+
+        let older = apply(both, "^metadata-quotas");
+        assert_eq!(names(apply(older, "quotas")), ["quotas"]);
     }
 
     #[test]
