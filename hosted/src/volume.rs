@@ -11,6 +11,7 @@ pub(crate) mod features;
 mod given_up;
 pub(crate) mod heirs;
 pub(crate) mod journals;
+pub(crate) mod layers;
 pub(crate) mod lookups;
 pub(crate) mod mkfs;
 pub(crate) mod page_cache;

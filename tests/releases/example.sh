@@ -181,7 +181,8 @@ for root in sorted(json.load(sys.stdin)["roots"], key=lambda root: root["commit"
     os.pwrite(os.open("/dev/sdb", os.O_WRONLY | os.O_SYNC), b"Z" * 4096, root["blkno"] * 4096)'
     outrider tune --forget-commits --fenced any /dev/sdb
     outrider repair --fenced any /dev/sdb || [ $? = 1 ]
-    resume
+    systemctl start outrider-server@0
+    outrider mount -o closed /dev/sdb /data
 }
 
 # Leaves slot 1 to a dead server of another host. Sets `id` to what a successor must confirm.

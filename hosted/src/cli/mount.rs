@@ -9,9 +9,12 @@ use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
 use crate::daemon::serverless;
 use crate::failure::Failure;
+use crate::volume::closed;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::check_writable;
+use crate::volume::layers::{self, Newcomer};
 use clap::Args;
+use outrider_core::format::super_block::Super;
 use outrider_hosted::fuse;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::host::MountLock;
@@ -118,7 +121,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         // The background process warns if the spare is used.
         true => DeviceReader::volume_or_spare,
     };
-    let volume = match parsed.serverless.then(|| serverless::replica(device, is_daemon)) {
+    let volume = match parsed.serverless.then(|| serverless::replica(device)) {
         Some(Ok(Some(replica))) => replica,
         Some(Err(failure)) => return Err(failure),
         Some(Ok(None)) | None => open(&DeviceReader::open(device)?)?,
@@ -155,9 +158,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     {
         return already_mounted(options, &parsed, &existing);
     }
-    if let Some(slot) = parsed.quorum_slot {
-        check_slot(device, &volume, slot)?;
-    }
+    check_safe(device, &volume, &parsed)?;
     check_fuse()?;
     if !parsed.read_only {
         check_writable(device, "mount it with -o ro, or ")?;
@@ -173,6 +174,24 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let (volume, overlay) = (&volume, None);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
     mount::run(&config, inheritance, lock).map(|()| 0)
+}
+
+/// Refuses a new mount that could corrupt the volume or show wrong data, unless an option says that
+/// it does not. A successor is not checked: its refusal would only end a mount that exists.
+fn check_safe(device: &Path, volume: &Super, options: &MountOptions) -> Result<(), Failure> {
+    if volume.is_closed() && !options.admits_closed {
+        return Err(closed::refusal(device.display()));
+    }
+    if options.serverless && !options.admits_any_owner {
+        serverless::check_replica_owner(device)?;
+    }
+    if !options.serverless && !options.has_shared_layers {
+        layers::check_alone(device, volume, Newcomer::Mount)?;
+    }
+    if let Some(slot) = options.quorum_slot {
+        check_slot(device, volume, slot)?;
+    }
+    Ok(())
 }
 
 /// Whether the resolution of `path` enters the directory whose canonical path is `dir`.
@@ -222,7 +241,7 @@ fn resume(options: &Options) -> Result<(), Failure> {
             device.display()
         )));
     }
-    let volume = match parsed.serverless.then(|| serverless::replica(device, false)) {
+    let volume = match parsed.serverless.then(|| serverless::replica(device)) {
         Some(Ok(Some(replica))) => replica,
         Some(Ok(None) | Err(_)) | None => DeviceReader::open(device)?.volume_to_use()?,
     };

@@ -70,6 +70,10 @@ pub(crate) struct Options {
     /// Run without a watchdog. A server that resumes after a pause may then send stale answers.
     #[arg(long, alias = "no-witness")]
     no_watchdog: bool,
+    /// Serve beside other hosts although the device has a layer that keeps state, such as a thin
+    /// volume. Use that only if this host serves the device to all others.
+    #[arg(long)]
+    shared_layers: bool,
     /// Be the embedded server of a mount: exit at the end of standard input.
     #[arg(long, hide = true)]
     attached: bool,
@@ -114,6 +118,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         courtesy_ms: options.courtesy_ms,
         metrics: options.metrics,
         watchdog: !options.no_watchdog,
+        has_shared_layers: options.shared_layers,
         embedded: options.attached,
         supervised: options.supervised,
         system_log: options.log,

@@ -27,6 +27,7 @@ use crate::failure::Failure;
 use crate::volume::address::GivenAddress;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::{check_writable, hold};
+use crate::volume::layers::{self, Newcomer};
 use crate::volume::reservation::start_keeper;
 pub(crate) use address::check_slot;
 use driver::ServerDriver;
@@ -73,6 +74,8 @@ pub(crate) struct Config<'a> {
     pub(crate) courtesy_ms: Option<u32>,
     pub(crate) metrics: Option<SocketAddr>,
     pub(crate) watchdog: bool,
+    /// Other hosts reach the volume through this host's layers, and run none of their own.
+    pub(crate) has_shared_layers: bool,
     /// The parent process is a mount.
     pub(crate) embedded: bool,
     /// The parent process is the Kubernetes driver, which reads an error from standard output.
@@ -118,6 +121,11 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
         log::warn(&format!("the fencing program {} {why}, so it cannot start", program.display()));
     }
     check_writable(device, "")?;
+    // A mount has made this check for its own server.
+    if !config.has_shared_layers && !config.embedded {
+        let newcomer = Newcomer::Server { slot, is_predecessor_fenced: config.fenced.is_some() };
+        layers::check_alone(device, &volume, newcomer)?;
+    }
     let metrics = config.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, &volume)?;
     let slot_locks = setup::lock_slot(device, &volume, slot, config.embedded)?;

@@ -12,35 +12,58 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
-use crate::volume::replica::{explain, find_unless_volume, other_owner};
+use crate::volume::replica::{bad_blocks, explain, find_unless_volume, other_owner};
 use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::log;
 use outrider_repair::SharedOverlay;
 use outrider_repair::replica::Error;
+use rangemap::RangeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 /// The super block of a replica that can be mounted. `None` if the device is no replica.
-pub(crate) fn replica(path: &Path, warns: bool) -> Result<Option<Super>, Failure> {
+pub(crate) fn replica(path: &Path) -> Result<Option<Super>, Failure> {
     let Some(found) = find_unless_volume(path)? else { return Ok(None) };
     found.root.ok_or_else(|| explain(path, &Error::NoState))?;
-    if warns && let Some(host) = other_owner(path, &found.volume, &found.state)? {
-        log::warn(&format!(
-            "the host {host} updates this replica. Unless {} is a copy, stop its timer, or files \
-             may show wrong data",
-            path.display()
-        ));
-    }
-    if warns && found.bad_files.is_some_and(|files| !files.is_empty()) {
-        log::warn(&format!(
-            "some files have bad or doubtful data, which may read without an error; outrider \
-             replica status {} names them",
-            path.display()
-        ));
-    }
     Ok(Some(found.volume))
+}
+
+/// Fails for a replica that another host updates. That host cannot see a mount here, and would
+/// overwrite the blocks of its files.
+pub(crate) fn check_replica_owner(path: &Path) -> Result<(), Failure> {
+    let Some(found) = find_unless_volume(path)? else { return Ok(()) };
+    let Some(host) = other_owner(path, &found.volume, &found.state)? else { return Ok(()) };
+
+    Err(Failure::new(format!(
+        "the host {host} updates the replica {}, so its files could show wrong data here. Mount it \
+         there, or stop its timer and add -o anyowner. A copy of the device needs only that option",
+        path.display()
+    )))
+}
+
+/// The data blocks that a mount must not return, if the device is a replica. Its checksums do not
+/// tell them all: they may have none, or be zeros that stand in for unreadable blocks.
+pub(crate) fn known_bad_blocks(path: &Path) -> Result<RangeSet<u64>, Failure> {
+    if find_unless_volume(path)?.is_none() {
+        return Ok(RangeSet::new());
+    }
+
+    let name = path.display();
+    let blocks = bad_blocks(path)?.ok_or_else(|| {
+        Failure::new(format!(
+            "{name} has more bad data than it can list, so any file may be wrong; to read it all \
+             the same, add -o noverify"
+        ))
+    })?;
+    if !blocks.is_empty() {
+        log::warn(&format!(
+            "some files have bad or doubtful data, which gives EIO without -o noverify; outrider \
+             replica status {name} names them"
+        ));
+    }
+    Ok(blocks)
 }
 
 /// Reads the root, and the journals that are not replayed yet. `overlay` has a planned repair.

@@ -52,6 +52,12 @@ fields! {
     serverless: bool = false,
     /// Reads verify the checksums of file data.
     verify: bool = true,
+    /// The volume may be one that a repair has closed.
+    admits_closed: bool = false,
+    /// The device may be a replica that another host updates.
+    admits_any_owner: bool = false,
+    /// Other hosts reach the volume through this host's layers, and run none of their own.
+    has_shared_layers: bool = false,
     /// Large copies share blocks, if the volume has the feature `clones`.
     clones_copies: bool = true,
     /// The directory of the volume to mount, instead of its root.

@@ -21,6 +21,7 @@ use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{is_local_file, machine};
 use outrider_repair::replica::{Error, Files, Listing, Owner, Replica, State};
+use rangemap::RangeSet;
 use std::fs::File;
 use std::path::Path;
 
@@ -51,6 +52,13 @@ pub(crate) fn find(path: &Path) -> Result<Option<Found>, Failure> {
     };
     // An update may write one copy of the state after the other, each while it is read.
     read().or_else(|_: Error| read()).map_err(|error| explain(path, &error))
+}
+
+/// The [bad blocks](Replica::bad_blocks) of a replica. `None` if its list does not have them all.
+pub(crate) fn bad_blocks(path: &Path) -> Result<Option<RangeSet<u64>>, Failure> {
+    let mut device = DirectDevice::of_replica(path, Access::ReadOnly)?;
+    let replica = Replica::open(&mut device).map_err(|error| explain(path, &error))?;
+    Ok(replica.ok_or_else(|| no_replica(path))?.bad_blocks())
 }
 
 /// The same for a device that may hold a volume instead, which then has precedence.

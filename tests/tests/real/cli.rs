@@ -16,6 +16,7 @@ pub(crate) mod freeze;
 pub(crate) mod health;
 mod input;
 pub(crate) mod json;
+mod layers;
 mod manual;
 pub(crate) mod metrics;
 pub(crate) mod mount_helpers;

@@ -314,7 +314,7 @@ fn clones_outlast_reload_resize_trim_and_freeze_and_are_read_without_a_server() 
     }
 
     close(&volume);
-    let (mut server, (mount, _)) = (volume.serve(), volume.mount("one"));
+    let (mut server, (mount, _)) = (volume.serve(), volume.mount_with("one", "closed"));
     let confined = "setpriv --bounding-set -sys_admin $O clone one/b one/d";
     assert_fails(volume.dir(), confined, "Permission denied");
     sh(volume.dir(), "$O clone one/b one/d; cp one/d one/e; cmp good one/e; sync one");

@@ -254,6 +254,22 @@ fn bad_data_is_named_and_replaces_no_good_copy() {
     site.finish();
 }
 
+#[test]
+fn known_bad_data_without_a_checksum_is_read_only_with_noverify() {
+    let Some(site) = site() else { return };
+    site.sh(&format!("cp good one/b; $O checksums off one/b; {SYNC}"));
+    corrupt(&site.volume, "one/b", 1 << 20, |block| block[0] ^= 1);
+    // No checksum tells which of the two copies is right.
+    site.sh("$O replica verify replica --fix -- $O replica serve one || :");
+
+    let dir = site.volume.dir();
+    let script = "cmp good view/a; cmp -n 1M good view/b; cmp -i 1028K good view/b
+        cat view/b 2>&1 >/dev/null | grep 'Input/output error'";
+    with_mounted(dir, "snapshot replica", script);
+    with_mounted(dir, "snapshot,noverify replica", "cmp good view/b");
+    site.finish();
+}
+
 /// Runs a script while `view` is mounted with these options and this device.
 fn with_mounted(dir: &Path, how: &str, script: &str) {
     sh(dir, &format!("set -e; $O mount -o {how} view; trap '$O umount view' EXIT; {script}"));
@@ -312,6 +328,8 @@ fn block_device_needs_the_size_an_owner_and_no_twin() {
         assert!(String::from_utf8_lossy(&on_other("").stderr).contains("--fenced any"));
         assert!(on_other("--fenced any").status.success());
         site.fails(&sync, "is updated by the host");
+        site.fails(&format!("mkdir view; $O mount -o snapshot {name} view"), "add -o anyowner");
+        with_mounted(site.volume.dir(), &format!("snapshot,anyowner {name}"), "cmp good view/a");
         site.fails(&format!("$O trim {name}"), "trim it there");
     }
     let twin = LoopDevice::over(&site.volume.copy("twin")).unwrap();

@@ -9,6 +9,7 @@
 //! * Blocks are cached, so a reader must not outlive a write of metadata.
 //! * Every extent that is returned lies inside the volume.
 
+use super::annex::blocks_of;
 use super::disk::Disk;
 use super::error::{Error, Files};
 use crate::read::device::{Device, read_one};
@@ -257,6 +258,34 @@ impl<'d> Items<'d> {
                     left.push(entry);
                 }
             }
+        }
+        Ok(found)
+    }
+
+    /// The blocks of these entries that their files have in a snapshot. An entry without blocks
+    /// stands for all of its file.
+    pub(super) fn listed_blocks(
+        &self,
+        snapshot: &Snapshot,
+        entries: &[BadRange],
+    ) -> Result<Blocks, Error> {
+        let manifest = self.tables(snapshot)?.manifest;
+        let mut found = Blocks::new();
+
+        for entry in entries {
+            let listed = if entry.blocks == 0 { 0..u64::MAX } else { blocks_of(entry) };
+            let keys = Key::extent(entry.ino, entry.first)..=Key::extent(entry.ino, FileBlock::MAX);
+            manifest.find(keys, &|blkno| self.read(blkno), |key, value| {
+                let mapped = self.mapped(key, value)?;
+                let all = range(mapped.blocks);
+                let common = all.start.max(listed.start)..all.end.min(listed.end);
+                if !common.is_empty() {
+                    found.insert(common);
+                }
+
+                let is_past_entry = entry.blocks > 0 && mapped.first >= entry.end();
+                is_past_entry.then_some(())
+            })?;
         }
         Ok(found)
     }

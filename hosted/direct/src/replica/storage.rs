@@ -10,7 +10,7 @@
 //! * The state's blocks are blank or valid before the super block gets the mark.
 //! * Once it has been written to, a replica has blank quorum blocks and no root.
 
-use super::annex::SourceAdmin;
+use super::annex::{SourceAdmin, blocks_of};
 use super::disk::{Disk, SIZE_BLKNO};
 use super::error::{Error, Files};
 use super::items::Items;
@@ -29,6 +29,7 @@ use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, marker};
 use outrider_core::mutant;
+use rangemap::RangeSet;
 use std::slice::from_ref;
 
 /// The host that updates a replica.
@@ -257,6 +258,29 @@ impl<'d> Replica<'d> {
             files.add_unknown();
         }
         Ok(files)
+    }
+
+    /// The blocks of the listed snapshots that are known to be bad or doubtful. Of a file with more
+    /// bad ranges than the list takes, all blocks count. `None` if the list lacks whole files.
+    #[must_use]
+    pub fn bad_blocks(&self) -> Option<RangeSet<u64>> {
+        let entries = self.state.annex.bad_data();
+        if entries.all().contains(&BadRange::MORE_FILES) {
+            return None;
+        }
+
+        let items = self.items();
+        let mut blocks = RangeSet::new();
+        for snapshot in self.state.listed.iter().filter(|_| !entries.all().is_empty()) {
+            match items.listed_blocks(snapshot, entries.all()) {
+                Ok(found) => blocks.extend(found),
+                // A mount may still read the files of this snapshot whose metadata is intact.
+                Err(_) => {
+                    blocks.extend(entries.all().iter().map(blocks_of).filter(|it| !it.is_empty()))
+                }
+            }
+        }
+        Some(blocks)
     }
 
     pub(super) fn items(&self) -> Items<'d> {

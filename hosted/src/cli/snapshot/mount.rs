@@ -29,6 +29,9 @@ pub(super) fn run(
     if view.is_private {
         options += ",noallow_other";
     }
+    if snapshots.served.volume.is_closed() {
+        options += ",closed";
+    }
     if let Some(mounted) = &snapshots.mounted {
         options += &subdir_option(mounted)?;
     }

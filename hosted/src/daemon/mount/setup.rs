@@ -75,7 +75,10 @@ pub(super) fn build_node(
     let data = DataDevice::open(path, access, cache_bytes)
         .map_err(failed)?
         .with_write_behind(write_behind);
-    let data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
+    let mut data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
+    if config.options.serverless && config.options.verify && config.overlay.is_none() {
+        data = data.with_bad_blocks(serverless::known_bad_blocks(path)?);
+    }
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
     if config.options.serverless {
         let snapshot = serverless::read(path, config.volume, config.overlay)?;

@@ -70,9 +70,31 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     MountOption {
         forms: &["verify", "noverify"],
         default: "verify",
-        help: "Whether reads verify the checksums of file data. noverify returns corrupt data \
-               without an error, and needs ro or snapshot. A remount does not change this.",
+        help: "Whether reads verify the checksums of file data. noverify returns corrupt data, \
+               and a replica's known bad data, without an error. It needs ro or snapshot. A \
+               remount does not change this.",
         effect: Effect::Flag(|it, name| it.verify = name == "verify"),
+    },
+    MountOption {
+        forms: &["closed"],
+        default: "",
+        help: "Mount a volume that a repair has closed. First stop the services that read its \
+               files as root for their users.",
+        effect: Effect::Flag(|it, _| it.admits_closed = true),
+    },
+    MountOption {
+        forms: &["anyowner"],
+        default: "",
+        help: "With snapshot, mount a replica that another host has last updated. Use that for a \
+               copy of its device, or after you have stopped its updates.",
+        effect: Effect::Flag(|it, _| it.admits_any_owner = true),
+    },
+    MountOption {
+        forms: &["sharedlayers"],
+        default: "",
+        help: "Mount beside other hosts although the device has a layer that keeps state, such as \
+               a thin volume. Use that only if this host serves the device to all others.",
+        effect: Effect::Flag(|it, _| it.has_shared_layers = true),
     },
     MountOption {
         forms: &["clone", "noclone"],
@@ -95,8 +117,8 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         forms: &["snapdir=all", "snapdir=public", "snapdir=none"],
         default: "snapdir=all",
         help: "The snapshots that .snapshots has. With public, not even root can read private \
-               ones. Use that for a service that reads as root for its users. A remount does not \
-               change this.",
+               ones, and a service that reads as root for its users can serve the others. A \
+               remount does not change this.",
         effect: Effect::Value(|it, _, value| {
             use ShownSnapshots::{All, None, Public};
             it.snapshots = choose(value, &[("all", All), ("public", Public), ("none", None)])?;

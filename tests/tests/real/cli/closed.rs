@@ -110,13 +110,17 @@ fn every_kind_of_mount_serves_only_root() {
         serves_only_root(&namespace, dir);
         namespace.sh("$OUTRIDER umount $D/at");
     };
-    mount("mount -o snapshot", "$D/at/home");
+    for options in ["rw", "ro", "snapshot"] {
+        let command = format!("$OUTRIDER mount -o {options} $D/volume $D/at");
+        fails(&namespace, &command, "mount it with -o closed");
+    }
+    mount("mount -o snapshot,closed", "$D/at/home");
     mount("salvage", "$D/at/home");
     let mut server = volume.serve();
-    mount("mount -o ro,pagecache", "$D/at/home");
-    mount("mount -o subdir=home,nofuseblk,allow_other", "$D/at");
+    mount("mount -o ro,pagecache,closed", "$D/at/home");
+    mount("mount -o subdir=home,nofuseblk,allow_other,closed", "$D/at");
 
-    namespace.sh("$OUTRIDER mount $D/volume $D/at; mount --bind $D/at/home $D/bound
+    namespace.sh("$OUTRIDER mount -o closed $D/volume $D/at; mount --bind $D/at/home $D/bound
          chmod 777 $D/at; $OUTRIDER reload $D/at");
     serves_only_root(&namespace, "$D/bound");
     for command in ["mkdir new", "rm file", "mv file new", "chmod 0 file"] {
@@ -261,7 +265,7 @@ fn closed_volume_cannot_write_to_its_archive() {
     server.stop();
     close(&volume);
     let mut server = volume.serve();
-    namespace.sh("$OUTRIDER mount $D/volume $D/at; echo other > $D/at/home/file");
+    namespace.sh("$OUTRIDER mount -o closed $D/volume $D/at; echo other > $D/at/home/file");
     namespace.sh(&format!("{agent}; until grep -q 'only stages' $D/log; do sleep 0.1; done"));
     fails(&namespace, "$OUTRIDER archive adopt $D/at $D/target", "run outrider archive rebuild");
     fails(&namespace, "$OUTRIDER archive prune --keep 0s $D/at $D/target", "owns the archive");

@@ -64,7 +64,7 @@ pub(super) fn volume_is_frozen(site: &mut Site) -> Remedy {
 pub(super) fn volume_is_closed(site: &mut Site) -> Remedy {
     site.stop();
     close(&site.volume);
-    site.start();
+    site.start_closed();
 
     remedy(|site, finding| {
         site.stop();

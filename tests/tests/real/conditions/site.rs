@@ -145,6 +145,13 @@ impl Site {
         self.mount_one();
     }
 
+    /// Like `start`, for a volume that is closed.
+    pub(super) fn start_closed(&mut self) {
+        self.start_server();
+        self.two = Some(self.mount("two", self.volume.device(), "closed"));
+        self.one = Some(self.mount("one", self.path("path"), "closed"));
+    }
+
     pub(super) fn start_server(&mut self) {
         let device = self.faulty_path(Node::Server).unwrap_or(self.volume.device());
         let mut command = self.volume.command(&["server", "--slot", "0", "--courtesy-ms", "0"]);

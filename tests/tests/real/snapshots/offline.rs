@@ -95,14 +95,14 @@ fn snapshot_with_lost_items_stays_partly_readable_until_it_is_deleted() {
 #[test]
 fn closed_volume_is_reopened_only_with_private_snapshots() {
     let Some(site) = site() else { return };
-    site.sh("$O snapshot create one before");
+    site.sh("$O snapshot create one before --public");
     let volume = site.finish();
     close(&volume);
     volume.fails(&["tune", "--reopen", "volume"], "\"before\" may show users the data of others");
     let mut server = volume.serve();
-    let (mount, _) = volume.mount("after");
+    let (mount, _) = volume.mount_with("after", "closed");
     volume.fails(&["snapshot", "auto", "volume"], "no snapshot is created or deleted");
-    volume.succeeds(&["snapshot", "create", "volume", "during"]);
+    volume.succeeds(&["snapshot", "create", "volume", "during", "--public"]);
     volume.succeeds(&["snapshot", "delete", "volume", "before"]);
     sh(volume.dir(), "$O snapshot list volume | grep '^during .*private'");
     mount.stop();
