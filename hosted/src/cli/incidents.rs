@@ -43,7 +43,7 @@ enum Action {
         /// Accept the incidents of all kinds.
         #[arg(long)]
         all: bool,
-        /// Accept only those of this host.
+        /// Accept only those of this host. An entry that also counts other hosts stays.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
         #[command(flatten)]
@@ -84,22 +84,42 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
     };
 
     target.check_served()?;
-    let is_meant = |incident: &&Incident| {
+    let is_selected = |incident: &Incident| {
         let needs_repair =
             matches!(incident.kind(), Some(IncidentKind::LostMetadata | IncidentKind::ScrubErrors));
         let is_named = kinds.iter().any(|kind| kind == kind_name(incident));
-        let is_of_host = host.as_ref().is_none_or(|host| host.as_bytes() == incident.host());
-        (is_named || *all && !needs_repair) && is_of_host
+        is_named || *all && !needs_repair
     };
+    let is_meant = |incident: &&Incident| {
+        is_selected(incident) && host.as_ref().is_none_or(|host| is_only_of(incident, host))
+    };
+
     let seen = Vec::from_iter(incidents::read(&volume)?.incidents.iter().filter(is_meant).copied());
     match seen.is_empty() {
         true => log::notice("no such incident is listed"),
         false => incidents::accept(&volume, &seen)?,
     }
-    if incidents::read(&volume)?.incidents.iter().any(|incident| is_meant(&incident)) {
+
+    let left = incidents::read(&volume)?.incidents;
+    if left.iter().any(|incident| is_meant(&incident)) {
         log::warn("further incidents have occurred meanwhile, and stay listed");
     }
+    if host.is_some() && left.iter().any(|incident| is_selected(incident) && is_joined(incident)) {
+        log::notice(
+            "an entry that counts several hosts stays listed; when you have dealt with all of \
+             them, accept it without --host",
+        );
+    }
     list(&target.device, &volume, place.json).map(|_| CLEAN)
+}
+
+/// Whether an entry counts the incidents of several hosts, as it can when the list is full.
+fn is_joined(incident: &Incident) -> bool {
+    incident.flags & Incident::MORE_HOSTS != 0
+}
+
+fn is_only_of(incident: &Incident, host: &str) -> bool {
+    incident.host() == host.as_bytes() && !is_joined(incident)
 }
 
 fn list(device: &Path, volume: &Volume, is_json: bool) -> Result<u8, Failure> {
@@ -141,4 +161,20 @@ pub(super) fn text(list: &IncidentList, names: &Names) -> String {
     let mut text = String::new();
     table(&mut text, &rows);
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Incident, is_only_of};
+    use zerocopy::FromZeros;
+
+    #[test]
+    fn entry_of_several_hosts_is_not_that_of_its_first() {
+        let mut incident = Incident::new_zeroed();
+        incident.host[..3].copy_from_slice(b"one");
+        assert!(is_only_of(&incident, "one") && !is_only_of(&incident, "two"));
+
+        incident.flags |= Incident::MORE_HOSTS;
+        assert!(!is_only_of(&incident, "one"));
+    }
 }
