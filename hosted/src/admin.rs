@@ -9,6 +9,7 @@ pub(crate) mod check;
 pub(crate) mod checksums;
 pub(crate) mod clone;
 pub(crate) mod connection;
+pub(crate) mod descent;
 pub(crate) mod incidents;
 pub(crate) mod leader_status;
 pub(crate) mod local_mounts;

@@ -7,25 +7,24 @@
 //! * The walk follows no symbolic link, enters no other mount, and leaves out each directory that
 //!   has another project, with all that is below it.
 
+use crate::admin::descent::{DIRECTORY, Descent, open_directory};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_api::quota::PROJECT_XATTR;
 use outrider_core::client::op::quota::ProjectRecord;
 use outrider_core::format::quota::Usage;
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use rustix::fd::{BorrowedFd, OwnedFd};
-use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fgetxattr, fstat, openat2, statat,
-};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, ResolveFlags, fgetxattr, fstat, openat2, statat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
+use std::io;
 use std::path::Path;
 use zerocopy::{FromZeros, IntoBytes};
 
 /// Passes after which a tree that still changes is an error.
 const PASSES_MAX: u32 = 16;
-const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC).union(OFlags::NOFOLLOW);
 
 /// A directory tree, without the nested projects in it.
 pub(crate) struct Tree<'a> {
@@ -54,8 +53,26 @@ fn project_of(dir: &OwnedFd) -> Result<u32, Errno> {
     Ok(record.project.get())
 }
 
+/// Opens a directory, and reads its project. `None` if it was replaced or removed meanwhile, or is
+/// a mount point.
+fn open_with_project(found: &Found<'_>) -> Result<Option<(OwnedFd, u32)>, Errno> {
+    let open = || {
+        let dir = open_directory(found.at.0, found.at.1)?;
+        if fstat(&dir)?.st_ino != found.ino.0 {
+            return Ok(None);
+        }
+        let project = project_of(&dir)?;
+        Ok(Some((dir, project)))
+    };
+
+    match open() {
+        Err(Errno::NOENT | Errno::STALE | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => Ok(None),
+        opened => opened,
+    }
+}
+
 impl Tree<'_> {
-    fn failure(&self, error: Errno) -> Failure {
+    fn failure(&self, error: impl Into<io::Error>) -> Failure {
         system_error(self.top, "read the tree of", &error.into())
     }
 
@@ -71,40 +88,36 @@ impl Tree<'_> {
         &self,
         visit: &mut dyn FnMut(&Found<'_>) -> Result<(), Failure>,
     ) -> Result<Nested, Failure> {
-        let (failure, mut nested) = (|error| self.failure(error), Nested::new());
-        let enter = |fd: OwnedFd| Ok((Ino(fstat(&fd)?.st_ino), project_of(&fd)?, Dir::new(fd)?));
-        let (ino, _, top) = enter(self.open()?).map_err(failure)?;
-        visit(&Found { ino, dir: Ino(0), at: (top.fd().map_err(failure)?, c".") })?;
-        let mut open = vec![(ino, top)];
-        while let Some((dir, entries)) = open.last_mut() {
-            let Some(entry) = entries.read().transpose().map_err(failure)? else {
-                open.pop();
-                continue;
-            };
-            let (ino, name) = (Ino(entry.ino()), entry.file_name());
-            if name == c"." || name == c".." {
-                continue;
-            }
-            let parent = entries.fd().map_err(failure)?;
-            let found = Found { ino, dir: *dir, at: (parent, name) };
-            if entry.file_type() != FileType::Directory {
+        let failure = |error| self.failure(error);
+        let mut nested = Nested::new();
+        let mut descent = Descent::default();
+
+        let top = self.open()?;
+        visit(&Found { ino: self.ino, dir: Ino(0), at: (top.as_fd(), c".") })?;
+        descent.enter(top).map_err(failure)?;
+
+        while let Some(step) = descent.step().map_err(|error| self.failure(error))? {
+            let ino = Ino(step.entry.ino());
+            let name = step.entry.file_name();
+            let found = Found { ino, dir: Ino(step.dir_ino), at: (step.dir, name) };
+            if step.entry.file_type() != FileType::Directory {
                 visit(&found)?;
                 continue;
             }
-            let below = openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_XDEV);
-            match below.and_then(enter) {
-                Ok((opened, project, below)) if opened == ino => {
-                    if self.projects.contains(&project) {
-                        visit(&found)?;
-                        open.push((ino, below));
-                    } else {
-                        nested.insert(ino, project);
-                    }
-                }
-                // It was replaced or removed meanwhile, or is a mount point.
-                Ok(_)
-                | Err(Errno::NOENT | Errno::STALE | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {}
-                Err(error) => return Err(failure(error)),
+
+            let Some((below, project)) = open_with_project(&found).map_err(failure)? else {
+                continue;
+            };
+            if !self.projects.contains(&project) {
+                nested.insert(ino, project);
+                continue;
+            }
+
+            visit(&found)?;
+            match descent.enter(below) {
+                // It was removed meanwhile.
+                Err(Errno::NOENT | Errno::STALE) => {}
+                entered => entered.map_err(failure)?,
             }
         }
         Ok(nested)

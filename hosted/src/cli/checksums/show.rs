@@ -8,22 +8,27 @@
 
 use super::{Selection, note_skipped};
 use crate::admin::checksums::pass::failure;
+use crate::admin::descent::{Descent, Step};
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::progress::Progress;
+use crate::volume::device::system_error;
 use crate::{output, size};
 use outrider_api::checksums::{Checksums, Unit};
+use outrider_api::owner::path_of;
 use outrider_api::plural::plural;
 use outrider_api::{Error, OFlags, Volume};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use rustix::fs::Mode;
+use rustix::fs::{FileType, Mode, ResolveFlags, openat2};
+use rustix::io::Errno;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use walkdir::WalkDir;
 
 /// A file or directory that was examined.
 struct Entry {
@@ -35,13 +40,16 @@ struct Entry {
 }
 
 impl Entry {
-    fn read(volume: &Volume, path: &Path) -> Result<Entry, Error> {
-        let stat = Some(path.metadata()?).filter(|it| it.is_file() || it.is_dir());
+    /// Examines a file that is open with `O_PATH`. `path` is only shown, so it can have any length.
+    fn read(volume: &Volume, file: &File, path: &Path) -> Result<Entry, Error> {
+        let stat = Some(file.metadata()?).filter(|it| it.is_file() || it.is_dir());
         let stat = stat.ok_or(Error::Invalid)?;
-        let found = match rustix::fs::open(path, OFlags::NONBLOCK, Mode::empty()) {
+
+        let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let found = match rustix::fs::open(path_of(file), flags, Mode::empty()) {
             // A snapshot's offline file cannot be opened.
-            Err(rustix::io::Errno::NODATA) => volume.checksums_of_inode(volume.ino_at(path)?)?,
-            file => volume.checksums_of(file?)?,
+            Err(Errno::NODATA) => volume.checksums_of_inode(volume.ino_of(file)?)?,
+            opened => volume.checksums_of(opened?)?,
         };
         Ok(Entry { path: path.into(), id: (stat.dev(), stat.ino()), is_dir: stat.is_dir(), found })
     }
@@ -125,39 +133,78 @@ fn examine(
     mut note: impl FnMut(Result<Entry, Failure>),
 ) -> Result<(), Failure> {
     let volume = volume_of(top)?;
-    let entry = Entry::read(&volume, top).map_err(failure(top))?;
-    let (device, _) = entry.id;
+    let file = rustix::fs::open(top, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    let file = File::from(file.map_err(|errno| failure(top)(errno.into()))?);
+    let entry = Entry::read(&volume, &file, top).map_err(failure(top))?;
+    let is_dir = entry.is_dir;
     note(Ok(entry));
-    if !is_recursive {
+    if !is_recursive || !is_dir {
         return Ok(());
     }
-    let mut last_failed = None;
-    // Without a limit, a deep tree would need a descriptor for each level.
-    let walk = WalkDir::new(top).max_open(10).min_depth(1).same_file_system(true);
-    for below in walk.sort_by_file_name() {
-        let (path, examined) = match below {
-            Ok(it) if !it.file_type().is_file() && !it.file_type().is_dir() => continue,
-            Ok(it) => (it.path().to_owned(), Entry::read(&volume, it.path())),
-            Err(error) => {
-                let path = error.path().unwrap_or(top).to_owned();
-                (path, Err(error.into_io_error().map_or(Error::Invalid, Error::from)))
-            }
-        };
-        // A directory that cannot be opened cannot be listed either.
-        if examined.is_err() && last_failed.replace(path.clone()).as_ref() == Some(&path) {
-            continue;
+
+    let mut descent = Descent::default();
+    enter(&mut descent, &file).map_err(failure(top))?;
+
+    // The directory of the last step, and how far that is below the top.
+    let mut dir = top.to_owned();
+    let mut depth = 0;
+    while let Some(step) =
+        descent.step().map_err(|it| system_error(top, "read the tree of", &it))?
+    {
+        for _ in step.depth..depth {
+            dir.pop();
         }
-        match examined.is_err().then(|| path.symlink_metadata()) {
-            // It was deleted meanwhile.
-            Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
-            Some(Ok(stat)) if stat.dev() != device => {
-                log::warn(&format!(
-                    "{} is another mount, and was not examined",
-                    plain(path.display())
-                ));
+        depth = step.depth;
+
+        let path = dir.join(OsStr::from_bytes(step.entry.file_name().to_bytes()));
+        match examine_below(&volume, &step, &path) {
+            Ok(None) => {}
+            Ok(Some((entry, file))) => {
+                let entered = entry.is_dir.then(|| enter(&mut descent, &file));
+                note(Ok(entry));
+                match entered {
+                    Some(Ok(())) => {
+                        dir = path;
+                        depth += 1;
+                    }
+                    Some(Err(error)) if !is_deleted(error) => note(Err(failure(&path)(error))),
+                    Some(Err(_)) | None => {}
+                }
             }
-            Some(_) | None => note(examined.map_err(failure(&path))),
+            Err(error) if is_deleted(error) => {}
+            Err(error) => note(Err(failure(&path)(error))),
         }
     }
     Ok(())
+}
+
+fn is_deleted(error: Error) -> bool {
+    [Errno::NOENT, Errno::STALE].contains(&error.errno())
+}
+
+fn enter(descent: &mut Descent, dir: &File) -> Result<(), Error> {
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(descent.enter(rustix::fs::open(path_of(dir), flags, Mode::empty())?)?)
+}
+
+/// Examines an entry of the walk, unless it is a special file, a symbolic link or another mount.
+fn examine_below(
+    volume: &Volume,
+    step: &Step<'_>,
+    path: &Path,
+) -> Result<Option<(Entry, File)>, Error> {
+    if ![FileType::RegularFile, FileType::Directory].contains(&step.entry.file_type()) {
+        return Ok(None);
+    }
+
+    let name = step.entry.file_name();
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = match openat2(step.dir, name, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
+        Err(Errno::XDEV) => {
+            log::warn(&format!("{} is another mount, and was not examined", plain(path.display())));
+            return Ok(None);
+        }
+        opened => File::from(opened?),
+    };
+    Ok(Some((Entry::read(volume, &file, path)?, file)))
 }

@@ -58,10 +58,31 @@ fn with_volume(work: impl FnOnce(&Volume, &Path, &Path)) {
 }
 
 #[test]
+fn tree_deeper_than_the_limits_on_descriptors_and_paths_is_walked() {
+    with_quotas(|here, _| {
+        // Each level has a file that the walk reaches only after its way back up.
+        let name = "d".repeat(40);
+        sh(
+            here,
+            &format!(
+                "mkdir home; cd home; perl -e 'for (1..150) {{
+                mkdir $ARGV[0] and open FILE, \">z\" and chdir $ARGV[0] or die $! }}' {name}"
+            ),
+        );
+
+        let limited = "prlimit --nofile=64:64 $O";
+        sh(here, &format!("{limited} quota set --bytes 100M home"));
+        assert_eq!(report(&here.join("home"), "du")["inodes"], 301);
+
+        let shown = sh(here, &format!("{limited} checksums show -r home"));
+        assert!(shown.contains("\n150 files:") && shown.contains(" home/z\n"));
+    });
+}
+
+#[test]
 fn attributes_and_links_count_with_metadata_quotas() {
     with_quotas(|here, _| {
         let (dir, file) = (here.join("dir"), here.join("dir/file"));
-        outrider(here, &["enable", "metadata-quotas", "PATH"], 0);
         fs::create_dir(&dir).unwrap();
         quota(&dir, "set --bytes 64K", 0);
         File::create(&file).unwrap();
