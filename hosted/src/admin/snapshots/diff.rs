@@ -1,31 +1,34 @@
 //! The paths that differ between two snapshots.
 //!
 //! Snapshots differ in items, but a user asks for paths. `changes` groups the differing items by
-//! inode, `paths` finds the path of a name, and this module makes the report from both. See
-//! `docs/protect/snapshots.md`.
+//! inode, `paths` finds the path of a name, `tree` stores the paths, and this module makes the
+//! report from them. See `docs/protect/snapshots.md`.
 
 pub(crate) mod changes;
 pub(crate) mod paths;
+pub(crate) mod tree;
 
 use crate::failure::Failure;
 use changes::Change;
 use outrider_core::format::Ino;
 use paths::Paths;
+use tree::{PathId, PathTree};
 
 /// What has happened to a path, in the order of its lines.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Removed,
     Added,
-    RenamedFrom(Vec<u8>),
+    RenamedFrom(PathId),
     Modified,
 }
 
 /// A path, what has happened to it, and its inode.
-pub(crate) type Line = (Vec<u8>, Kind, Ino);
+pub(crate) type Line = (PathId, Kind, Ino);
 
 /// The lines of the report, by path.
 pub(crate) fn lines(
+    tree: &mut PathTree,
     changes: &[Change],
     mut old: Paths<'_>,
     mut new: Paths<'_>,
@@ -34,11 +37,11 @@ pub(crate) fn lines(
     for Change { ino, is_modified, removed, added } in changes {
         // Removed and added names are paired in order, and each pair is a rename.
         for (at, link) in added.iter().enumerate() {
-            let from = removed.get(at).map(|old_link| old.of(old_link)).transpose()?;
-            lines.push((new.of(link)?, from.map_or(Kind::Added, Kind::RenamedFrom), *ino));
+            let from = removed.get(at).map(|old_link| old.of(tree, old_link)).transpose()?;
+            lines.push((new.of(tree, link)?, from.map_or(Kind::Added, Kind::RenamedFrom), *ino));
         }
         for link in removed.iter().skip(added.len()) {
-            lines.push((old.of(link)?, Kind::Removed, *ino));
+            lines.push((old.of(tree, link)?, Kind::Removed, *ino));
         }
 
         if *is_modified {
@@ -46,18 +49,23 @@ pub(crate) fn lines(
                 // A name that is reported as added needs no second line.
                 let is_added = added.binary_search(&link).is_ok_and(|at| at >= removed.len());
                 if !is_added {
-                    lines.push((new.of(&link)?, Kind::Modified, *ino));
+                    lines.push((new.of(tree, &link)?, Kind::Modified, *ino));
                 }
             }
         }
     }
 
-    lines.sort_unstable();
+    let place = tree.order();
+    lines.sort_unstable_by_key(|&(path, kind, ino)| (place(path), kind, ino));
     Ok(lines)
 }
 
-/// The changed paths of the newer snapshot for rsync, each as `./PATH` and a null byte.
-pub(crate) fn paths_to_copy(changes: &[Change], mut new: Paths<'_>) -> Result<Vec<u8>, Failure> {
+/// The changed paths of the newer snapshot for rsync, in order.
+pub(crate) fn paths_to_copy(
+    tree: &mut PathTree,
+    changes: &[Change],
+    mut new: Paths<'_>,
+) -> Result<Vec<PathId>, Failure> {
     // All below a renamed directory has a new path, though its items are unchanged.
     let is_moved = |change: &&Change| {
         !change.removed.is_empty() && change.added.iter().any(|link| link.is_directory)
@@ -69,9 +77,11 @@ pub(crate) fn paths_to_copy(changes: &[Change], mut new: Paths<'_>) -> Result<Ve
     let mut paths = Vec::new();
     for ino in inodes {
         for link in new.links(ino)? {
-            paths.push([b".", &new.of(&link)?[..], b"\0"].concat());
+            paths.push(new.of(tree, &link)?);
         }
     }
-    paths.sort_unstable();
-    Ok(paths.concat())
+
+    let place = tree.order();
+    paths.sort_unstable_by_key(|path| place(*path));
+    Ok(paths)
 }

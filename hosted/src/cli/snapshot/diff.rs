@@ -11,6 +11,7 @@ use super::names::parse_name;
 use crate::admin::connection::Target;
 use crate::admin::snapshots::diff::changes::Changes;
 use crate::admin::snapshots::diff::paths::Paths;
+use crate::admin::snapshots::diff::tree::{PathId, PathTree, Speller};
 use crate::admin::snapshots::diff::{Kind, Line, lines, paths_to_copy};
 use crate::admin::snapshots::{find, ready};
 use crate::failure::Failure;
@@ -22,6 +23,7 @@ use outrider_core::format::key::Key;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::escape::plain;
 use outrider_repair::read::walk::Tree;
+use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -43,6 +45,15 @@ pub(super) struct Options {
     null: bool,
 }
 
+/// The bytes that are printed at once.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// What the comparison has found.
+enum Report {
+    Lines(Vec<Line>),
+    PathsToCopy(Vec<PathId>),
+}
+
 impl Options {
     pub(super) fn run(&self, path: &Path) -> Result<(), Failure> {
         let lookups = Lookups::open(&Target::find(path)?.device, None)?;
@@ -50,7 +61,8 @@ impl Options {
         let both = [find(&all, self.old)?, find(&all, self.new)?];
 
         // A deletion may be why the comparison has failed, so it is reported first.
-        let report = self.compare(&lookups, &both);
+        let mut tree = PathTree::new();
+        let report = self.compare(&mut tree, &lookups, &both);
         let left = ready(&lookups.volume)?;
         let identity = |snapshot: &Snapshot| (snapshot.era, snapshot.manifest);
         let is_gone = |read: &&Snapshot| left.iter().all(|other| identity(other) != identity(read));
@@ -59,12 +71,16 @@ impl Options {
                 "the snapshot {:?} was deleted meanwhile; outrider snapshot hold prevents that",
                 gone.spec.name
             ))),
-            None if self.null => output::put_verbatim(&report?),
-            None => output::put(&report?),
+            None => self.print(&tree, &report?),
         }
     }
 
-    fn compare(&self, lookups: &Lookups, both: &[Snapshot; 2]) -> Result<Vec<u8>, Failure> {
+    fn compare(
+        &self,
+        tree: &mut PathTree,
+        lookups: &Lookups,
+        both: &[Snapshot; 2],
+    ) -> Result<Report, Failure> {
         let [old, new] =
             both.map(|snapshot| lookups.manifest(&snapshot.manifest, Tree::SnapshotManifest));
         let manifests = [&old?, &new?];
@@ -76,44 +92,97 @@ impl Options {
 
         let [old, new] = manifests.map(|manifest| Paths::new(lookups, manifest));
         if self.null {
-            return paths_to_copy(&changes, new);
-        }
-
-        let lines = lines(&changes, old, new)?;
-        let report = if self.json {
-            let entries = Vec::from_iter(lines.iter().map(|line| format!("\n  {}", value(line))));
-            format!("{{\"changes\": [{}\n]}}\n", entries.join(","))
+            paths_to_copy(tree, &changes, new).map(Report::PathsToCopy)
         } else {
-            lines.iter().map(text).collect()
+            lines(tree, &changes, old, new).map(Report::Lines)
+        }
+    }
+
+    fn print(&self, tree: &PathTree, report: &Report) -> Result<(), Failure> {
+        let mut speller = Speller::default();
+        let lines = match report {
+            Report::Lines(lines) => lines,
+            Report::PathsToCopy(paths) => {
+                let entry = |path: &PathId| [b".", speller.spell(tree, *path), b"\0"].concat();
+                return put_all(paths.iter().map(entry), output::put_verbatim);
+            }
         };
-        Ok(report.into_bytes())
+
+        let mut old_speller = Speller::default();
+        let entry = |(at, &(path, kind, ino)): (usize, &Line)| {
+            let path = speller.spell(tree, path);
+            let old = match kind {
+                Kind::RenamedFrom(old) => Some(old_speller.spell(tree, old)),
+                Kind::Removed | Kind::Added | Kind::Modified => None,
+            };
+            let line = SpelledLine { path, old, kind, ino };
+            let comma = if at == 0 { "" } else { "," };
+            if self.json { format!("{comma}\n  {}", line.value()) } else { line.text() }
+        };
+
+        let start = self.json.then(|| "{\"changes\": [".to_owned());
+        let end = self.json.then(|| "\n]}\n".to_owned());
+        let all = start.into_iter().chain(lines.iter().enumerate().map(entry)).chain(end);
+        put_all(all.map(String::into_bytes), output::put)
     }
 }
 
-fn text((path, kind, _): &Line) -> String {
-    let show = |path| plain(String::from_utf8_lossy(path));
-    match kind {
-        Kind::Removed => format!("- {}\n", show(path)),
-        Kind::Added => format!("+ {}\n", show(path)),
-        Kind::RenamedFrom(old) => format!("R {} -> {}\n", show(old), show(path)),
-        Kind::Modified => format!("M {}\n", show(path)),
+/// Prints entries as they are made, until they end or nothing reads them any more.
+fn put_all(
+    entries: impl Iterator<Item = Vec<u8>>,
+    put: fn(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut chunk = Vec::new();
+    for entry in entries {
+        chunk.extend(entry);
+        if chunk.len() >= CHUNK_BYTES {
+            put(&std::mem::take(&mut chunk))?;
+            if !output::is_read_after(&Timespec::default()) {
+                break;
+            }
+        }
     }
+    put(&chunk)
 }
 
-fn value((path, kind, ino): &Line) -> Value {
-    let (change, old) = match kind {
-        Kind::Removed => ("removed", None),
-        Kind::Added => ("added", None),
-        Kind::RenamedFrom(old) => ("renamed", Some(old)),
-        Kind::Modified => ("modified", None),
-    };
-    let is_invalid = |path: &&Vec<u8>| str::from_utf8(path).is_err();
-    json!({
-        "change": change,
-        "ino": ino.0,
-        "path": String::from_utf8_lossy(path),
-        "path_bytes": Some(path).filter(is_invalid),
-        "old_path": old.map(|bytes| String::from_utf8_lossy(bytes)),
-        "old_path_bytes": old.filter(is_invalid),
-    })
+/// A line with the bytes of its paths.
+struct SpelledLine<'a> {
+    path: &'a [u8],
+    /// The path before a rename.
+    old: Option<&'a [u8]>,
+    kind: Kind,
+    ino: Ino,
+}
+
+impl SpelledLine<'_> {
+    fn text(&self) -> String {
+        let show = |path| plain(String::from_utf8_lossy(path));
+        let path = show(self.path);
+        match self.kind {
+            Kind::Removed => format!("- {path}\n"),
+            Kind::Added => format!("+ {path}\n"),
+            Kind::RenamedFrom(_) => format!("R {} -> {path}\n", show(self.old.unwrap_or_default())),
+            Kind::Modified => format!("M {path}\n"),
+        }
+    }
+
+    fn value(&self) -> Value {
+        let SpelledLine { path, old, kind, ino } = *self;
+        let change = match kind {
+            Kind::Removed => "removed",
+            Kind::Added => "added",
+            Kind::RenamedFrom(_) => "renamed",
+            Kind::Modified => "modified",
+        };
+
+        let is_invalid = |path: &&[u8]| str::from_utf8(path).is_err();
+        json!({
+            "change": change,
+            "ino": ino.0,
+            "path": String::from_utf8_lossy(path),
+            "path_bytes": Some(path).filter(is_invalid),
+            "old_path": old.map(String::from_utf8_lossy),
+            "old_path_bytes": old.filter(is_invalid),
+        })
+    }
 }

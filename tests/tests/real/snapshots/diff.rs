@@ -27,6 +27,21 @@ fn diff_lists_changes_of_names_data_and_attributes_and_nothing_else() {
 }
 
 #[test]
+fn diff_of_a_deep_tree_does_not_keep_its_paths_in_memory() {
+    let Some(site) = site() else { return };
+    // The 2,500 paths have 800 MB.
+    site.sh("$O snapshot create one s; cd one
+        perl -e 'my $name = q(d) x 255; for (1..2500) { mkdir $name and chdir $name or die $! }'
+        $O snapshot create . t");
+
+    for (option, first) in [("", "M /"), ("--json", "{\"c"), ("-0", "./\0")] {
+        let diff = format!("prlimit --data=400000000 $O snapshot diff volume s t {option}");
+        assert_eq!(site.sh(&format!("{diff} | head -c 3")), first);
+    }
+    site.finish();
+}
+
+#[test]
 fn rsync_of_the_manual_keeps_a_copy_equal() {
     let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/snapshot_diff.py");

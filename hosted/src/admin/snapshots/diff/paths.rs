@@ -1,6 +1,7 @@
 //! The paths in a snapshot. Each begins with `/`, and that of a directory also ends with one.
 
 use super::changes::Link;
+use super::tree::{PathId, PathTree};
 use crate::failure::Failure;
 use crate::volume::lookups::Lookups;
 use outrider_core::client::fs::ROOT;
@@ -9,26 +10,25 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::{Dirent, FileKind};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_repair::read::manifest::Manifest;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 pub(crate) struct Paths<'a> {
     lookups: &'a Lookups,
     manifest: &'a Manifest,
-    /// The names of the directories that were looked up.
-    known: HashMap<Ino, Link>,
+    /// The directories that were looked up.
+    known: HashMap<Ino, PathId>,
 }
 
 impl<'a> Paths<'a> {
     pub(crate) fn new(lookups: &'a Lookups, manifest: &'a Manifest) -> Paths<'a> {
-        let root = Link { dir: Ino(0), name: Vec::new(), is_directory: true };
-        Paths { lookups, manifest, known: HashMap::from([(ROOT, root)]) }
+        Paths { lookups, manifest, known: HashMap::from([(Ino(0), PathId::EMPTY)]) }
     }
 
     /// All names of an inode, in the order of their directories' numbers and then of their
     /// positions there. That of the root is empty.
     pub(crate) fn links(&self, ino: Ino) -> Result<Vec<Link>, Failure> {
-        if let Some(link) = self.known.get(&ino) {
-            return Ok(vec![link.clone()]);
+        if ino == ROOT {
+            return Ok(vec![Link { dir: Ino(0), name: Vec::new(), is_directory: true }]);
         }
 
         let keys = Key::backref(ino, Ino(0), 0)..=Key::backref(ino, Ino(u64::MAX), u64::MAX);
@@ -43,29 +43,25 @@ impl<'a> Paths<'a> {
     }
 
     /// The path of a name, from the back references of the directories above it.
-    pub(crate) fn of(&mut self, link: &Link) -> Result<Vec<u8>, Failure> {
-        let mut names = vec![link.name.clone()];
+    pub(crate) fn of(&mut self, tree: &mut PathTree, link: &Link) -> Result<PathId, Failure> {
+        let mut unknown = Vec::new();
+        let mut seen = HashSet::new();
         let mut dir = link.dir;
-        while dir != Ino(0) {
-            let found = self.links(dir)?.pop();
-            // Each directory on the way is known by now, so a longer path has a cycle.
-            let has_cycle = names.len() > self.known.len() + 1;
-            let parent = match found {
-                Some(parent) if !has_cycle => parent,
-                _ => return Err(self.lookups.invalid(&Key::inode(dir), Corruption::Mismatch)),
+        while !self.known.contains_key(&dir) {
+            let has_cycle = !seen.insert(dir);
+            let Some(above) = self.links(dir)?.pop().filter(|_| !has_cycle) else {
+                return Err(self.lookups.invalid(&Key::inode(dir), Corruption::Mismatch));
             };
-
-            let parent = self.known.entry(dir).or_insert(parent);
-            names.push(parent.name.clone());
-            dir = parent.dir;
+            unknown.push((dir, above.name));
+            dir = above.dir;
         }
 
-        names.reverse();
-        if link.is_directory {
-            // An empty last name gives the final slash.
-            names.push(Vec::new());
+        let mut path = self.known[&dir];
+        for (dir, name) in unknown.into_iter().rev() {
+            path = tree.join(path, &name, true);
+            self.known.insert(dir, path);
         }
-        Ok(names.join(&b'/'))
+        Ok(tree.join(path, &link.name, link.is_directory))
     }
 
     /// The inodes below these directories.
