@@ -152,6 +152,9 @@ metrics! {
     QUOTA_COMPLETE: Gauge "outrider_quota_complete"
         "Whether every inode is counted in the usage of its user and group; otherwise run \
          outrider quota scan";
+    QUOTA_ACCOUNTS_OMITTED: Gauge "outrider_quota_accounts_omitted"
+        "Accounts that have no metrics. Only 10,000 do: those nearest to a limit, and then the \
+         largest";
     QUOTA_USED_BYTES: Gauge "outrider_quota_used_bytes"
         "Space used by a user, group or project, by kind and id; only from a mount";
     QUOTA_USED_INODES: Gauge "outrider_quota_used_inodes"

@@ -4,6 +4,7 @@ pub(crate) mod directory;
 pub(crate) mod join;
 pub(crate) mod nesting;
 pub(crate) mod pacing;
+pub(crate) mod ranking;
 pub(crate) mod request;
 pub(crate) mod transaction;
 pub(crate) mod tree;

@@ -3,10 +3,12 @@
 //! # Invariants
 //!
 //! * A mount that cannot list the accounts, because no leader answers, does not block a scrape.
+//! * The size of a page is bounded: only the [foremost] accounts are on it.
 
 use super::page::Page;
 use super::{bytes, float};
 use crate::admin::quotas::Quotas;
+use crate::admin::quotas::ranking::foremost;
 use outrider_api::quota::{AccountState, Listing};
 use outrider_core::metrics::definitions as m;
 use outrider_hosted::sys::timed_call::RepeatedCall;
@@ -25,7 +27,12 @@ pub(super) fn query(at: &Path) -> Option<Listing> {
 
 pub(super) fn show(page: &mut Page, listing: &Listing) {
     page.add(&m::QUOTA_COMPLETE, &[(&[], f64::from(u8::from(listing.is_complete)))]);
-    let accounts: Vec<_> = listing.accounts.iter().filter(|it| it.is_in_use()).collect();
+
+    let in_use = || listing.accounts.iter().filter(|it| it.is_in_use());
+    let accounts = foremost(in_use());
+    let omitted = in_use().count() - accounts.len();
+    page.add(&m::QUOTA_ACCOUNTS_OMITTED, &[(&[], float(omitted as u64))]);
+
     let ids: Vec<String> = accounts.iter().map(|it| it.account.id.to_string()).collect();
     let named = accounts.iter().zip(&ids);
     let labels: Vec<_> =

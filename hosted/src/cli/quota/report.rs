@@ -4,6 +4,7 @@ use super::names::{Selection, name};
 use crate::admin::quotas::Quotas;
 use crate::admin::quotas::directory::top_path;
 use crate::admin::quotas::nesting::{Amounts, Projects, amount, bytes, show, used};
+use crate::admin::quotas::ranking::{FOREMOST_MAX, foremost};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::{output, size};
@@ -15,6 +16,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use rustix::process::{getegid, geteuid, getgroups};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,8 @@ use std::path::PathBuf;
 
 /// Show the usage and limits of all users, groups and projects, or of one.
 ///
-/// Users other than root see their own account and those of their groups.
+/// Users other than root see their own account and those of their groups. Names are looked up for
+/// up to 10,000 users and groups: those nearest to a limit, and then the largest.
 #[derive(Debug, Args)]
 pub(super) struct ListOptions {
     /// Report as JSON.
@@ -195,6 +198,7 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
     let mut rows =
         vec![output::heading(["KIND", "ID", "USED", "LIMIT", "INODES", "LIMIT", "NAME"])];
     let mut values = Vec::new();
+    let names = look_up_names(&accounts);
     for figures in &accounts {
         let (AccountState { account, limits, .. }, (usage, [blocks, inodes])) =
             (figures.own, figures.whole());
@@ -202,7 +206,14 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
         let top =
             if account.kind == AccountKind::Project && is_visible { limits.top } else { Ino(0) };
         let path = top_path(&quotas, top)?.map(|path| path.display().to_string());
-        let name = name(account);
+        let name = names.get(&account);
+        if options.json {
+            let kind = account.kind.name();
+            let value = json!({ "kind": kind, "id": account.id, "name": name, "path": path });
+            values.push(figures.add_to(value));
+            continue;
+        }
+
         let limit = |limit: u64, shown: String| if limit == 0 { "-".to_owned() } else { shown };
         rows.push(vec![
             account.kind.name().to_owned(),
@@ -211,10 +222,8 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
             limit(blocks, size::show(bytes(blocks))),
             amount(usage.inodes).to_string(),
             limit(inodes, inodes.to_string()),
-            name.as_ref().or(path.as_ref()).map(plain).unwrap_or_default(),
+            name.or(path.as_ref()).map(plain).unwrap_or_default(),
         ]);
-        let (kind, id) = (account.kind.name(), account.id);
-        values.push(figures.add_to(json!({ "kind": kind, "id": id, "name": name, "path": path })));
     }
     if options.json {
         return output::show(&json!({ "complete": is_complete, "accounts": values }), true);
@@ -230,6 +239,20 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
         );
     }
     output::put(text.as_bytes())
+}
+
+/// The names of the foremost users and groups. Each lookup may ask a directory service.
+fn look_up_names(accounts: &[Figures]) -> BTreeMap<Account, String> {
+    let owners =
+        || accounts.iter().map(|it| &it.own).filter(|it| it.account.kind != AccountKind::Project);
+    if owners().count() > FOREMOST_MAX {
+        log::notice(&format!(
+            "names are looked up for only {FOREMOST_MAX} accounts; --user or --group shows any other"
+        ));
+    }
+
+    let named = |state: &AccountState| Some((state.account, name(state.account)?));
+    foremost(owners()).into_iter().filter_map(named).collect()
 }
 
 pub(super) fn du(options: &DuOptions) -> Result<(), Failure> {
