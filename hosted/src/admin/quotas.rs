@@ -12,6 +12,7 @@ pub(crate) mod tree;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use outrider_api::command;
 use outrider_api::quota::{
     AccountState, COUNT_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr, read_progress,
     write_limits,
@@ -41,8 +42,9 @@ impl Quotas {
         let at = self.at.display();
         match error {
             Errno::OPNOTSUPP | Errno::NODATA => Failure::new(format!(
-                "the volume at {at} has no quotas; run outrider enable quotas {at}, and then \
-                 outrider quota scan {at}"
+                "the volume at {at} has no quotas; run {enable}, and then {scan}",
+                enable = command!("outrider enable quotas {}", self.at),
+                scan = command!("outrider quota scan {}", self.at)
             )),
             Errno::PERM | Errno::ACCESS => Failure::new(format!(
                 "only root may change the quotas of {at}, or read those of others; run this as root"

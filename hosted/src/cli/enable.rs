@@ -7,6 +7,7 @@ use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
+use outrider_api::command;
 use outrider_core::format::features::{
     Feature, INCOMPAT_CHECKSUMS, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
 };
@@ -45,7 +46,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let offline = |names: &str| {
         format!(
             "{names} cannot be enabled while a volume is in use; unmount it everywhere, stop its \
-             servers, and run outrider tune -O {feature} {name}"
+             servers, and run {tune}",
+            tune = command!("outrider tune -O {} {}", feature, reader.path())
         )
     };
     // The leader completes an interrupted change. Without the feature `settings` there is none.

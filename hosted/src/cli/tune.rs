@@ -11,6 +11,7 @@ use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
 use crate::volume::{boot_sector, closed, features};
 use clap::Args;
+use outrider_api::command;
 use outrider_core::format::address::Address;
 use outrider_core::format::features::{
     Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY,
@@ -175,8 +176,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     if closes {
         text += &format!(
-            "later commits may have overwritten blocks of the remaining root; run outrider repair \
-             {name} before you start a server\n"
+            "later commits may have overwritten blocks of the remaining root; run {repair} before \
+             you start a server\n",
+            repair = command!("outrider repair {}", path)
         );
     }
     if changes.is_closed.unwrap_or(super_block.is_closed()) {

@@ -13,6 +13,7 @@ use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
 use crate::volume::replica::{bad_blocks, explain, find_unless_volume, other_owner};
+use outrider_api::command;
 use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
@@ -59,8 +60,9 @@ pub(crate) fn known_bad_blocks(path: &Path) -> Result<RangeSet<u64>, Failure> {
     })?;
     if !blocks.is_empty() {
         log::warn(&format!(
-            "some files have bad or doubtful data, which gives EIO without -o noverify; outrider \
-             replica status {name} names them"
+            "some files have bad or doubtful data, which gives EIO without -o noverify; {status} \
+             names them",
+            status = command!("outrider replica status {}", path)
         ));
     }
     Ok(blocks)

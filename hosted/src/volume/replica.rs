@@ -14,6 +14,7 @@ use super::repair;
 use super::search::replica_bytes;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
+use outrider_api::command;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
@@ -83,7 +84,8 @@ pub(crate) fn no_replica(path: &Path) -> Failure {
         {
             format!(
                 "{name} is not a replica, but was one whose start is lost. To use that, give the \
-             device from: losetup --find --show --sizelimit {bytes} {name}"
+                 device from: {attach}",
+                attach = command!("losetup --find --show --sizelimit {} {}", bytes, path)
             )
         }
         Err(_) => format!("{name} is not a replica; outrider replica sync --create makes it one"),

@@ -9,6 +9,7 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::{output, size};
 use clap::Args;
+use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_core::client::fs::ROOT;
@@ -232,10 +233,10 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
     output::table(&mut text, &rows);
     accounts.iter().for_each(|figures| figures.write_notes(&mut text));
     if !is_complete {
-        let at = plain(quotas.at.display());
         let _ = writeln!(
             text,
-            "the usage of users and groups is incomplete; run outrider quota scan {at}"
+            "the usage of users and groups is incomplete; run {scan}",
+            scan = command!("outrider quota scan {}", quotas.at)
         );
     }
     output::put(text.as_bytes())
@@ -262,7 +263,8 @@ pub(super) fn du(options: &DuOptions) -> Result<(), Failure> {
     let project = found.project.get();
     if project == 0 {
         return Err(Failure::new(format!(
-            "{shown} is in no project; run outrider quota set {shown} to make it one"
+            "{shown} is in no project; run {set} to make it one",
+            set = command!("outrider quota set {}", options.dir)
         )));
     }
     quotas.await_deletions()?;
