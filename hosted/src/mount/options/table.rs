@@ -244,8 +244,10 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         help: "What happens after an eviction. Except with never, the mount joins again, and \
                files that were open for writing or locked fail with EIO until they are closed. \
                Until then, auto lets a process that has lost a lock, and its children, change \
-               nothing; strict lets no process change anything; always restricts nothing else. \
-               With never, every request fails with EIO, and a crashed mount is not restarted.",
+               nothing, and refuses all changes in the locked file's project or, without one, \
+               by the holder's user; strict lets no process change anything; always restricts \
+               nothing else. With never, every request fails with EIO, and a crashed mount is not \
+               restarted.",
         effect: Effect::Value(|it, _, value| {
             use RejoinPolicy::{Always, Auto, Never, Strict};
             let policies =
