@@ -109,8 +109,13 @@ impl Argument for Words<'_> {
 
 fn quote(word: &OsStr) -> String {
     let printable = word.to_str().filter(|text| !text.contains(is_unsafe));
-    if let Some(quoted) = printable.and_then(|text| shlex::try_quote(text).ok()) {
-        return quoted.into_owned();
+    if let Some(text) = printable
+        && let Ok(quoted) = shlex::try_quote(text)
+    {
+        // The library also quotes `--bytes=1`, which would be an assignment only as the first word.
+        let is_plain =
+            text.split('=').all(|part| shlex::try_quote(part).is_ok_and(|it| it == part));
+        return if is_plain { text.to_owned() } else { quoted.into_owned() };
     }
 
     // The library would leave these bytes as they are. POSIX has had this notation since 2024.
@@ -135,7 +140,7 @@ mod tests {
     #[test]
     fn shell_reads_each_path_as_one_word_with_its_bytes() {
         let printable =
-            ["/data 2", "q; echo x", "it's", "$HOME `id` \"\\!", "~", "*", "", "\u{e9}"];
+            ["/data 2", "q; echo x", "it's", "$HOME `id` \"\\!", "a=~", "~", "*", "", "\u{e9}"];
         let unprintable = [&b"a\nb'\\7"[..], b"\x1b[2J", b"\xff", "\u{202e}".as_bytes()];
         for path in printable.map(str::as_bytes).into_iter().chain(unprintable) {
             let line = command!("printf '<%s>' {}", Path::new(OsStr::from_bytes(path))).to_string();
@@ -147,8 +152,8 @@ mod tests {
 
     #[test]
     fn ordinary_arguments_stay_as_they_are() {
-        let line = command!("outrider fenced {} {} {}", Words("--token 0a"), "/dev/sdb", 7_u64);
-        assert_eq!(line.to_string(), "outrider fenced --token 0a /dev/sdb 7");
+        let line = command!("outrider fenced {} {} {}", Words("--token=0a -f"), "/dev/sdb", 7_u64);
+        assert_eq!(line.to_string(), "outrider fenced --token=0a -f /dev/sdb 7");
     }
 
     #[test]

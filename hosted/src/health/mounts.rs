@@ -70,8 +70,9 @@ pub(super) fn not_rejoined(observations: &Observations<'_>) -> Vec<String> {
 /// Mounts that fstab asks for, and that are absent.
 pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
     let describe = |at: &PathBuf| {
+        let mount = command!("mount {}", at);
         let at = at.display();
-        format!("{at} is in /etc/fstab, but is not mounted; run `mount {at}`, or mark it noauto")
+        format!("{at} is in /etc/fstab, but is not mounted; run `{mount}`, or mark it noauto")
     };
     observations.mounts_missing.iter().map(describe).collect()
 }

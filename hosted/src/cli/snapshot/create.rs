@@ -7,6 +7,7 @@ use crate::cli::freeze::parse_timeout;
 use crate::failure::Failure;
 use crate::volume::random::random;
 use clap::Args;
+use outrider_api::command;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::DIRECTORY_NAME;
 use outrider_hosted::sys::log;
@@ -54,10 +55,10 @@ impl Options {
         let views = dir.join(DIRECTORY_NAME);
         let is_elsewhere = move || dir.is_dir() && !views.join(name.as_str()).exists();
         if self.at.is_empty() && with_timeout(LOOKUP_TIMEOUT, is_elsewhere).unwrap_or(false) {
-            let dir = named.path().display();
+            let option = command!("--at {}", named.path());
             log::notice(&format!(
                 "the snapshot has the whole volume, and is in .snapshots of the volume's root; \
-                 --at {dir} shows one in that directory too"
+                 {option} shows one in that directory too"
             ));
         }
         Ok(())
