@@ -256,6 +256,7 @@ impl<'m> Mount<'m> {
         if volume.is_replica() {
             self.engine.reader.expect_snapshot_roots();
         }
+        self.engine.reader.snapshots.is_live_tree_old = !volume.opens_offline_files();
         if self.note_root(&volume.root().root).is_ok() {
             self.scans.note_stable(volume.root().seq_stable);
             self.serverless =

@@ -126,11 +126,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         else {
             return Ok(());
         };
-        let Some(view) = self.snapshot_view(ino)? else {
-            let leads_to_top = ino == ROOT && !matches!(op, Op::Opendir { .. });
-            let is_shown = leads_to_top || self.cx.shown_snapshots.top().is_none();
-            return if is_shown { Ok(()) } else { Err(OpError::AccessDenied.into()) };
-        };
+        let Some(view) = self.snapshot_view(ino)? else { return self.check_live_access(ino, op) };
         match op {
             _ if !self.may_enter(&view)? => Err(OpError::AccessDenied.into()),
             _ if op.writes() => Err(OpError::ReadOnly.into()),
@@ -147,6 +143,17 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Open { .. } => self.refuse_offline(ino),
             _ => Ok(()),
         }
+    }
+
+    /// The same for a live inode, on a mount of one snapshot or of a copy of the device.
+    fn check_live_access(&mut self, ino: Ino, op: &Op) -> Result<(), Stop> {
+        let leads_to_top = ino == ROOT && !matches!(op, Op::Opendir { .. });
+        if !leads_to_top && self.cx.shown_snapshots.top().is_some() {
+            return Err(OpError::AccessDenied.into());
+        }
+
+        let is_old = self.cx.reader.as_ref().is_some_and(|it| it.snapshots.is_live_tree_old);
+        if is_old && matches!(op, Op::Open { .. }) { self.refuse_offline(ino) } else { Ok(()) }
     }
 
     /// Fails for a snapshot's file that has offline data. If only the reads failed, a copy would

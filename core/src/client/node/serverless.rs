@@ -55,6 +55,7 @@ pub struct ServerlessVolume<'m> {
     root: RootNow,
     statfs: Statfs,
     is_replica: bool,
+    opens_offline_files: bool,
 }
 
 impl<'m> ServerlessVolume<'m> {
@@ -86,6 +87,7 @@ impl<'m> ServerlessVolume<'m> {
             logged,
             snapshots: &[],
             is_replica: false,
+            opens_offline_files: true,
             root: RootNow {
                 root: manifest,
                 seq_stable: Seq(first_open.0.saturating_sub(1)),
@@ -111,6 +113,17 @@ impl<'m> ServerlessVolume<'m> {
     #[must_use]
     pub fn of_replica(self) -> ServerlessVolume<'m> {
         ServerlessVolume { is_replica: true, ..self }
+    }
+
+    /// The same, but a file that has offline data cannot be opened, as in a snapshot. Otherwise
+    /// only the reads of that data fail.
+    #[must_use]
+    pub fn refusing_offline_files(self) -> ServerlessVolume<'m> {
+        ServerlessVolume { opens_offline_files: false, ..self }
+    }
+
+    pub(super) fn opens_offline_files(&self) -> bool {
+        self.opens_offline_files
     }
 
     pub(super) fn is_replica(&self) -> bool {

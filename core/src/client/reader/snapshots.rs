@@ -29,6 +29,9 @@ pub struct KnownSnapshots<'m> {
     knowledge: Knowledge,
     /// The time of their last change, if the leader has told it.
     pub changed: Option<Time>,
+    /// The live tree is an earlier state too, as on a copy of the device. Nothing can stage its
+    /// offline files.
+    pub is_live_tree_old: bool,
 }
 
 impl<'m> KnownSnapshots<'m> {
@@ -37,6 +40,7 @@ impl<'m> KnownSnapshots<'m> {
             table: SnapshotTable::carve(arena)?,
             knowledge: Knowledge::Partial,
             changed: None,
+            is_live_tree_old: false,
         })
     }
 

@@ -81,7 +81,10 @@ pub(super) fn build_node(
     }
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
     if config.options.serverless {
-        let snapshot = serverless::read(path, config.volume, config.overlay)?;
+        let mut snapshot = serverless::read(path, config.volume, config.overlay)?;
+        if config.options.verify {
+            snapshot = snapshot.refusing_offline_files();
+        }
         if !pump.node_mut().mount_serverless(BootClock.now(), &snapshot) {
             return Err(Failure::new(format!(
                 "the newest root of {} refers to an invalid manifest; run outrider check",

@@ -373,4 +373,9 @@ fn mounts_that_cannot_wait_fail_their_requests() {
     let (_snapshot, here) = volume.mount_with("snapshot", "snapshot");
     assert_eq!(errno(&here), Some(Errno::NODATA));
     assert_fails(&here, "$O data-waiting", "snapshot");
+
+    // tar would store zeros for a file that it has opened.
+    sh(&here, "tar -cf /dev/zero . 2>&1 | grep 'Cannot open: No data'");
+    let (_rescue, here) = volume.mount_with("rescue", "snapshot,noverify");
+    sh(&here, "for name in *; do : <$name; done");
 }
