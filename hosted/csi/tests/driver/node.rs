@@ -51,7 +51,7 @@ pub(crate) fn has_machine_id() -> bool {
 impl Node {
     /// Runs a test, stops the node, and checks the volume.
     pub(crate) fn test(test: impl FnOnce(&mut Node)) {
-        let options = ["-O", "quotas", "-U", UUID, "--recovery-ms", "11000"];
+        let options = ["-O", "quotas,^metadata-quotas", "-U", UUID, "--recovery-ms", "11000"];
         let Some(volume) = Volume::with("256M", 1, &options).filter(|_| has_machine_id()) else {
             return;
         };

@@ -180,7 +180,7 @@ fn static_volume_shows_no_claims_of_a_snapshot() {
     Node::test(|node| {
         node.controller.create("a").unwrap();
         node.sh("mkdir mnt/set; $O enable snapshots mnt
-            $O snapshot create --timeout 60 mnt s --at mnt/set");
+            $O snapshot create --timeout 60 mnt s --public --at mnt/set");
         let (id, target) = (|path: &str| format!("{UUID}:/{path}"), node.path("t"));
         for below in ["", "/", "/s", "/s/kubernetes", "/s/kubernetes/claims/a/data"] {
             let id = id(&format!(".snapshots{below}"));
