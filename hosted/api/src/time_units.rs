@@ -2,7 +2,7 @@
 //!
 //! Other programs read a bare number as days, and `m` as months. Here they would be seconds and
 //! minutes, so the data would be deleted long before the operator expects it. Such a time is
-//! refused, because nobody reads a script's warnings.
+//! refused, because a script's warnings go unread.
 
 /// The beginnings of the units beside which `m` clearly means minutes.
 const CLOCK_UNITS: [char; 2] = ['h', 's'];

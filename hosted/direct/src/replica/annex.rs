@@ -16,7 +16,7 @@
 //! * An entry leaves only when its blocks are corrected, or no listed snapshot maps them in its
 //!   file.
 
-use super::items::{Blocks, Mapped};
+use super::items::{Blocks, Mapped, blocks_of};
 use outrider_core::crc32c::crc32c_seeded;
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_data::{BadRange, BadRangeRecord, BadRanges, ENTRIES_MAX, Fault};
@@ -26,7 +26,6 @@ use outrider_core::format::replica::AnnexRecord;
 use outrider_core::format::snapshots::{Era, ScheduleRecord};
 use outrider_core::format::{BlockNo, Ino};
 use outrider_core::mutant;
-use std::ops::Range;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The most bytes of an annex.
@@ -91,11 +90,6 @@ fn load(records: &[BadRangeRecord]) -> BadRanges {
     let mut ranges = BadRanges::default();
     ranges.load(records);
     ranges
-}
-
-/// The device blocks of an entry.
-pub(super) fn blocks_of(entry: &BadRange) -> Range<u64> {
-    entry.blkno.0..entry.blkno.0 + u64::from(entry.blocks)
 }
 
 impl Annex {

@@ -9,7 +9,6 @@
 //! * Blocks are cached, so a reader must not outlive a write of metadata.
 //! * Every extent that is returned lies inside the volume.
 
-use super::annex::blocks_of;
 use super::disk::Disk;
 use super::error::{Error, Files};
 use crate::read::device::{Device, read_one};
@@ -50,6 +49,11 @@ pub(super) fn range(extent: Extent) -> Range<u64> {
 
 pub(super) fn extent(range: &Range<u64>) -> Extent {
     Extent::between(BlockNo(range.start), BlockNo(range.end))
+}
+
+/// The device blocks of an entry of a list of bad data.
+pub(super) fn blocks_of(entry: &BadRange) -> Range<u64> {
+    entry.blkno.0..entry.blkno.0 + u64::from(entry.blocks)
 }
 
 /// Written blocks of a file.

@@ -10,10 +10,10 @@
 //! * The state's blocks are blank or valid before the super block gets the mark.
 //! * Once it has been written to, a replica has blank quorum blocks and no root.
 
-use super::annex::{SourceAdmin, blocks_of};
+use super::annex::SourceAdmin;
 use super::disk::{Disk, SIZE_BLKNO};
 use super::error::{Error, Files};
-use super::items::Items;
+use super::items::{Items, blocks_of};
 use super::message::{Listing, key_hash};
 use super::state::{State, put_text};
 use crate::read::device::{Device, read_one};

@@ -14,12 +14,12 @@
 //! * Each block that stays bad or doubtful on the replica is recorded in its [annex](super::annex).
 //! * A difference counts only in snapshots that the source still has after it was found.
 
-use super::annex::{Annex, blocks_of};
+use super::annex::Annex;
 use super::checksums::{Batch, Checksums, ReadData};
 use super::disk::Disk;
 use super::error::{Error, Files};
 use super::host::Host;
-use super::items::{Blocks, Mapped, extent, range};
+use super::items::{Blocks, Mapped, blocks_of, extent, range};
 use super::message::Listing;
 use super::metadata::Fetcher;
 use super::remote::{Compared, Remote};

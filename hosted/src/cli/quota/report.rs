@@ -248,7 +248,7 @@ fn look_up_names(accounts: &[Figures]) -> BTreeMap<Account, String> {
         || accounts.iter().map(|it| &it.own).filter(|it| it.account.kind != AccountKind::Project);
     if owners().count() > FOREMOST_MAX {
         log::notice(&format!(
-            "names are looked up for only {FOREMOST_MAX} accounts; --user or --group shows any other"
+            "only {FOREMOST_MAX} names are looked up; --user or --group shows any other"
         ));
     }
 

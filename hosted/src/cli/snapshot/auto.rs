@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * An omitted option never shortens the history, or changes who may read new snapshots.
+//! * An omitted option never shortens the history, or changes the privacy of new snapshots.
 //! * A command that fails does not change the schedule, or expire what that keeps.
 //! * No user can stop the schedule by changing a directory.
 

@@ -20,7 +20,7 @@ fn agent_that_knows_no_snapshots_releases_only_newer_data() {
     site.sh("echo new >one/dir/a; $O checksums show one/.snapshots/t/dir/a");
     site.fails("cp one/.snapshots/t/dir/a one/dir/a", "No data available");
     assert_eq!(site.sh("cat two/dir/a"), "new\n");
-    site.fails("tar -C one/.snapshots/t -cf backup.tar dir || exit 1", "No data available");
+    site.sh("tar -C one/.snapshots/t -cf backup.tar dir 2>&1 | grep 'a: Cannot open: No data'");
     assert_eq!(site.sh("tar -tf backup.tar"), "dir/\n");
     site.fails("$O clone -r one/.snapshots/t/dir one/new", "dir/a: the source has offline data");
     assert_eq!(site.sh("ls -A one"), "dir\n");

@@ -36,8 +36,11 @@ fn hold_says_when_it_ends_and_refuses_a_doubtful_unit() {
     site.sh("$O snapshot create one s");
     let hold = |options: &str| site.sh(&format!("$O snapshot hold one s {options} 2>&1"));
 
-    site.fails("$O snapshot hold one s --for 30", "write 30d for days, or 30s for seconds");
-    site.fails("$O snapshot hold one s --for 6m", "write the unit as min or months");
+    site.fails(
+        "$O snapshot hold one s --for 30 || exit 1",
+        "write 30d for days, or 30s for seconds",
+    );
+    site.fails("$O snapshot hold one s --for 6m || exit 1", "write the unit as min or months");
     assert!(!site.sh("$O snapshot list one").contains("on hold"));
     for time in ["30days", "6months"] {
         let said = hold(&format!("--for {time}"));
