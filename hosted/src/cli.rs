@@ -44,6 +44,7 @@ mod servers;
 mod snapshot;
 mod stat;
 mod status;
+mod sync_page;
 mod tags;
 mod top;
 mod trim;
@@ -152,6 +153,8 @@ pub(crate) enum Command {
     // A running daemon of version 0.1 may start this program under the alias.
     #[command(hide = true, alias = "witness")]
     Watchdog(watchdog::Options),
+    #[command(hide = true)]
+    SyncPage(sync_page::Options),
     Commands(help::CommandsOptions),
     Completions(man_pages::CompletionsOptions),
     Man(man_pages::ManOptions),
@@ -166,6 +169,7 @@ impl Command {
             | Command::Replica(_)
             | Command::Umount(_)
             | Command::Reload(_)
+            | Command::SyncPage(_)
             | Command::Watchdog(_) => false,
             other => other.device().is_none(),
         }
@@ -229,6 +233,7 @@ impl Command {
             | Command::ReadXattrIndex(_)
             | Command::ReadXattrTotals(_)
             | Command::Watchdog(_)
+            | Command::SyncPage(_)
             | Command::Commands(_)
             | Command::Completions(_)
             | Command::Man(_) => None,
@@ -325,6 +330,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::ReadXattrTotals(options) => tags::read_totals(&options).map(|()| 0),
         Command::MoveBlocks(options) => offline::move_blocks(&options).map(|()| 0),
         Command::Archive(options) => Err(archive::run(&options)),
+        Command::SyncPage(options) => sync_page::run(&options).map(|()| 0),
         Command::Watchdog(options) => watchdog::run(&options).map(|()| 0),
         Command::Commands(_) => help::commands().map(|()| 0),
         Command::Completions(options) => man_pages::completions(&options).map(|()| 0),

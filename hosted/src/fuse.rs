@@ -71,8 +71,8 @@
 //! | the kernel uses it when a program | consequence |
 //! |---|---|
 //! | appends | the mount chooses the offset. The kernel still computes the file position, so `lseek(fd, 0, SEEK_CUR)` can return too small a value while another host appends too |
-//! | writes with RWF_APPEND to a file opened without O_APPEND | the kernel chooses the offset, and overwrites what another host has appended meanwhile. Open the file with O_APPEND |
-//! | has an asynchronous write fail | the kernel truncates the file to that size. The mount refuses; see `mount::coherence::failed_writes` |
+//! | writes with RWF_APPEND to a file opened without O_APPEND | the kernel chooses the offset, and drops the flag. The mount reads it from the call; see `mount::dispatch::placement` |
+//! | has an asynchronous write fail | the kernel truncates the file to that size. The mount refuses; see `mount::dispatch::failed_writes` |
 //! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/mount/file-size.md` |
 
 use outrider_core::client::op::{Caller, Request, RequestId};
@@ -95,10 +95,12 @@ mod device;
 mod encode;
 mod mount_table_flag;
 mod mounting;
+mod nfs_server;
 mod notify;
 mod reader_token;
 mod spinning;
 mod stranded;
+mod sync_page;
 mod trim;
 mod wire;
 
@@ -122,6 +124,7 @@ pub use mounting::{
 pub use notify::{Notified, Notifier};
 pub use reader_token::holds_reader_token;
 pub use stranded::abort_if_stranded;
+pub use sync_page::{FORWARDS_SYNC, keep_sync_page};
 
 /// The receiver of decoded requests. No method may block.
 pub trait Filesystem: Send + Sync + 'static {

@@ -5,8 +5,7 @@ and continues on the other host. All that the service has synced must be there.
 """
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -49,18 +48,6 @@ def configure(host: Guest, *paths: str) -> None:
     """Installs these files of the manual."""
     for path in paths:
         host.sh(f"mkdir -p {Path(path).parent}; cat > {path}", manual_file(path).encode())
-
-
-@contextmanager
-def nfs_fstab(cluster: Cluster) -> Iterator[None]:
-    """Gives the hosts the manual's fstab. After a failure, the cluster's reset restores theirs."""
-    _, directory, kind, options, *_ = manual_file("/etc/fstab").split()
-    # A guest's disk is attached after its boot.
-    line = f"{cluster.device} {directory} {kind} {options},noauto 0 0"
-    script = f"echo {line} > /etc/fstab; systemctl daemon-reload; sync"
-    each(lambda host: host.sh(script), cluster.hosts)
-    yield
-    cluster.use_device(cluster.device)
 
 
 def await_lines(job: Job, word: str, count: int) -> None:
@@ -196,7 +183,7 @@ def lost_nfs_steps(victim: Guest, other: Guest, fail: Failover) -> int:
     start_nfs(victim, other)
     other.put(INSIDE / "steps.py", "/usr/local/bin/steps")
     # An idle mount syncs by itself, even between the steps of a slow client. These appends keep it
-    # busy, and `wsync` does not sync them.
+    # busy.
     busy = Job(victim, f"sh -c 'while echo >> {MOUNT}/busy; do :; done'")
     steps = Job(other, "steps run /mnt/made")
     await_lines(steps, "done", 30)
@@ -215,18 +202,9 @@ def lost_nfs_steps(victim: Guest, other: Guest, fail: Failover) -> int:
 
 
 def nfs_metadata(cluster: Cluster) -> None:
-    """With `wsync`, no acknowledged step is lost."""
+    """No acknowledged step is lost."""
     lost = with_failure(lost_nfs_steps, cluster)
     require(not lost, f"{lost} acknowledged steps are lost")
-
-
-def nfs_metadata_unsynced(cluster: Cluster) -> None:
-    """Without `wsync`, steps are lost, unless the power fails just after a periodic commit."""
-    for _ in range(5):
-        if with_failure(lost_nfs_steps, cluster):
-            return
-        cluster.stop_volume()
-    raise Failure("no step was lost without wsync, so nfs-metadata shows nothing")
 
 
 def samba(victim: Guest, other: Guest, fail: Failover) -> None:
@@ -323,8 +301,7 @@ SERVICES = {
     service.__name__: Incident(partial(with_failure, service))
     for service in (postgres, samba, maildir, chroot)
 } | {
-    "nfs": Incident(partial(with_failure, nfs), device=nfs_fstab),
-    "nfs-snapshots": Incident(nfs_snapshots, device=nfs_fstab),
-    "nfs-metadata": Incident(nfs_metadata, device=nfs_fstab),
-    "nfs-metadata-unsynced": Incident(nfs_metadata_unsynced),
+    "nfs": Incident(partial(with_failure, nfs)),
+    "nfs-snapshots": Incident(nfs_snapshots),
+    "nfs-metadata": Incident(nfs_metadata),
 }

@@ -363,6 +363,10 @@ impl<'m> Fs<'m> {
     ) -> Step {
         self.table.note_write_errors(cx.write_errors);
         Fs::end_zeroing(cx, task);
+        if !request.is_repeatable() && request.op.changed_dirs() != [None; 2] {
+            cx.class = Class::Unrepeatable;
+        }
+
         let Request { caller, now, op, buffer } = request;
         let may_narrow = cx.has_inode_locks && task.purpose == Purpose::Request;
         task.narrows = locking::written_file(op).filter(|_| may_narrow);

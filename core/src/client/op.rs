@@ -70,6 +70,7 @@
 
 use crate::format::Ino;
 use crate::format::item::{SYMLINK_BYTES_MAX, Time, XATTR_BYTES_MAX};
+use crate::mutant;
 use outrider_hal::IoError;
 
 pub mod archive;
@@ -90,7 +91,9 @@ pub use arguments::{
     FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, SyncScope,
     Whence, WriteAt, XattrMode,
 };
-pub use caller::{Caller, Capability, KernelCheck, QUESTIONS_MAX, Question, Verdict, Verdicts};
+pub use caller::{
+    Caller, Capability, KernelCheck, QUESTIONS_MAX, Question, Verdict, Verdicts, WriteCondition,
+};
 pub use entry::{EntryReader, EntryWriter, ListEntry, Omit, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
@@ -137,6 +140,17 @@ pub struct Request<B> {
     pub op: Op,
     /// The buffer, for operations that take one.
     pub buffer: Option<OpBuffer<B>>,
+}
+
+impl<B> Request<B> {
+    /// Whether Linux repeats the call once if it fails with [`OpError::Stale`]. It repeats no
+    /// bind(2), and no call of its NFS server.
+    #[must_use]
+    pub fn is_repeatable(&self) -> bool {
+        mutant!(BindTakenForRepeatable => return true);
+        let may_be_bind = matches!(self.op, Op::Mknod { node: NewNode::Socket, .. });
+        !may_be_bind && !self.caller.is_nfs_server
+    }
 }
 
 /// A message from the core about a request.

@@ -95,6 +95,13 @@ pub enum Class {
     Ordinary,
     /// It reads [`pages`] that the kernel keeps afterwards.
     Pages,
+    /// It changes names, and cannot be made to give way to the invalidation of dentries, which
+    /// waits for its end.
+    Unrepeatable,
+}
+
+impl Class {
+    const ALL: [Class; 3] = [Class::Ordinary, Class::Pages, Class::Unrepeatable];
 }
 
 /// The result of acquiring a lock.
@@ -174,7 +181,8 @@ enum Phase {
     Grace { until: Instant },
     /// Pages beyond `to` are invalidated. Operations that read no pages are admitted.
     InvalidatePages,
-    /// Waits for the invalidation of dentries, which began with the revoke. Readers are admitted.
+    /// Waits for the invalidation of dentries, which began with the revoke. Readers are admitted,
+    /// and the operations that it would wait for.
     AwaitEntries,
     /// Users finish; then the owner is notified to commit the dirty items.
     Drain { notified: bool },
@@ -213,7 +221,7 @@ struct Lock {
     /// Holds that wait.
     waiters: List,
     /// Number of waiters, by mode and class.
-    waiting: [[u32; 2]; 3],
+    waiting: [[u32; Class::ALL.len()]; 3],
     refresh: u64,
     /// The newest transaction in which an item under it was dirtied.
     dirty: Seq,
@@ -236,7 +244,7 @@ impl Lock {
         revoke: None,
         users: [0; 3],
         waiters: List::EMPTY,
-        waiting: [[0; 2]; 3],
+        waiting: [[0; Class::ALL.len()]; 3],
         refresh: 0,
         dirty: Seq(0),
         used_at: Instant(0),
@@ -259,6 +267,7 @@ impl Lock {
                 Phase::Grace { .. } => self.mode,
                 _ if reads_pages => Mode::Null,
                 Phase::InvalidatePages => self.mode,
+                Phase::AwaitEntries if class == Class::Unrepeatable => self.mode,
                 Phase::AwaitEntries => Mode::Read,
                 Phase::Drain { .. } | Phase::DropItems => to,
             },
@@ -269,14 +278,14 @@ impl Lock {
     }
 
     fn has_waiting_writer(&self) -> bool {
-        self.waiting[Mode::Write.index()] != [0; 2]
+        self.waiting[Mode::Write.index()] != [0; Class::ALL.len()]
     }
 
     /// The number of waiters that it admits.
     fn admissible(&self) -> u32 {
         let mut count = 0;
         for mode in Mode::USED {
-            for class in [Class::Ordinary, Class::Pages] {
+            for class in Class::ALL {
                 let waiting = self.waiting[mode.index()][class as usize];
                 if waiting > 0 && self.admits(mode, class) {
                     count += waiting;

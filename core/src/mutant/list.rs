@@ -288,6 +288,10 @@ with_paged_read_mutants! {
     IdleNotSynced,
     /// A change that the mount must sync by itself is answered before it is durable.
     ReplyBeforeDirsync,
+    /// A change by the kernel's NFS server is answered before it is durable.
+    NfsServerAnsweredBeforeSync,
+    /// A sync page that is written while it is being dirtied counts as dirty.
+    WrittenPageCountsAsDirty,
     /// A client that unmounts without a server does not write its journal.
     UnmountNotLogged,
     /// A client completes an fsync although the eviction epoch block has changed.
@@ -506,6 +510,12 @@ with_paged_read_mutants! {
     StaleNotAnswered,
     /// A request that failed with ESTALE is retried before the invalidation has finished.
     RetriedInInvalidation,
+    /// A call that Linux does not repeat fails with ESTALE, so that entries can be invalidated.
+    BindTakenForRepeatable,
+    /// A write is executed although its file is not as its caller requires.
+    WriteConditionIgnored,
+    /// A write-back of a page whose lock has left is taken for one under the present lock.
+    LateCopyTakenForCurrent,
     /// A CREATE that finds its name taken opens the file as if the kernel had checked it.
     CreateOpensUnchecked,
     /// A repeated CREATE that finds its name taken opens the file without checking access to it.

@@ -327,8 +327,10 @@ fn take_charge(
     let probes = || !inheritance.is_successor() && mount.receives_syncfs();
     if !options.read_only && !receives_syncfs && !probes() {
         node.with(|node, _| node.sync_when_idle());
-        if !inheritance.is_successor() {
-            warn(&messages::without_syncfs(mount.path(), mount));
+        if !inheritance.is_successor()
+            && let Err(why) = mount.use_sync_page()
+        {
+            warn(&messages::without_syncfs(mount.path(), &why));
         }
     }
     let restart = inheritance.restart_bundle(config, mount, requests.disks())?;

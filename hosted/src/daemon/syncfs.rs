@@ -99,7 +99,7 @@ impl SyncQueue {
                     continue;
                 }
             };
-            if !is_durable {
+            if !is_durable && waiting.reply.has_caller() {
                 fault::report_repeated(IncidentKind::FailedCall, &[], "syncfs fails with EIO");
             }
             self.done.push((waiting.reply, if is_durable { Ok(()) } else { Err(Errno::IO) }));

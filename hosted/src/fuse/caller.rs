@@ -3,12 +3,13 @@
 //! A request carries the thread's id in the mount's pid namespace, or 0 if the thread is outside
 //! it. Nothing can be learned about such a thread beyond the user and group in the request.
 
+use super::nfs_server;
 use super::wire::InHeader;
+use crate::sys::calls::awaited_call;
 use crate::sys::procfs::{self, Process, Status};
 use nix::libc::SYS_ftruncate;
 use outrider_core::client::op::{Caller, Op};
 use outrider_core::format::tags;
-use std::thread::sleep;
 use std::time::Duration;
 
 /// The id under which the requesting thread appears in `/proc`, or 0 if it does not.
@@ -27,6 +28,13 @@ const INVALID_ID: u32 = u32::MAX;
 /// The caller of a request. If the kernel omits ids that the operation needs, they are read from
 /// `/proc`.
 pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
+    // The server asks for the sync of a write by itself.
+    let changes_metadata = op.writes() && !matches!(op, Op::Write { .. });
+    let is_nfs_server = changes_metadata && nfs_server::has_thread(header.pid);
+    Caller { is_nfs_server, ..credentials(header, op) }
+}
+
+fn credentials(header: &InHeader, op: &Op) -> Caller {
     if header.uid != INVALID_ID {
         return Caller::checked(header.uid, header.gid, header.pid);
     }
@@ -49,10 +57,11 @@ pub(super) fn identify(header: &InHeader, op: &Op) -> Caller {
 
 /// The caller of a request that is no file operation, and always needs the ids.
 pub(super) fn identify_fully(header: &InHeader) -> Caller {
-    match header.uid {
+    let caller = match header.uid {
         INVALID_ID => mapped_caller(header, status(header.pid)),
         uid => Caller::checked(uid, header.gid, header.pid),
-    }
+    };
+    Caller { is_nfs_server: nfs_server::has_thread(header.pid), ..caller }
 }
 
 fn mapped_caller(header: &InHeader, status: Option<Status>) -> Caller {
@@ -82,27 +91,13 @@ pub fn is_dying(pid: u32) -> bool {
 /// ARM64. The 64-bit calls with the latter numbers change no file's size.
 const FTRUNCATE: [i64; 3] = [SYS_ftruncate, 93, 194];
 
-/// Number and interval of polls for a thread that has sent its request but is not yet asleep.
-const POLLS_MAX: u32 = 20;
-const POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// How long to wait for a thread that has sent its request but is not yet asleep.
+const PATIENCE: Duration = Duration::from_millis(2);
 
 /// Whether a thread that waits for a reply is in ftruncate(2). False if it cannot be observed.
 #[must_use]
 pub fn is_truncating(pid: u32) -> bool {
-    let Some(thread) = Process::thread(pid) else { return false };
-    for _ in 0..POLLS_MAX {
-        match thread.read("syscall") {
-            Ok(call) if call.starts_with("running") => sleep(POLL_INTERVAL),
-            Ok(call) => {
-                let number = call.split_ascii_whitespace().next();
-                return number.is_some_and(|number| {
-                    number.parse().is_ok_and(|number| FTRUNCATE.contains(&number))
-                });
-            }
-            Err(_) => return false,
-        }
-    }
-    false
+    awaited_call(pid, PATIENCE).is_some_and(|call| FTRUNCATE.contains(&call.number))
 }
 
 #[cfg(test)]

@@ -621,7 +621,7 @@ pub(crate) fn errno(error: OpError) -> Errno {
         OpError::NoSuchAddress => Errno::NXIO,
         OpError::TooBig => Errno::TOOBIG,
         OpError::BadHandle => Errno::BADF,
-        OpError::Again | OpError::Restarted => Errno::AGAIN,
+        OpError::Again | OpError::Restarted | OpError::NotAtEnd => Errno::AGAIN,
         OpError::NoMemory => Errno::NOMEM,
         OpError::AccessDenied => Errno::ACCESS,
         OpError::Busy => Errno::BUSY,

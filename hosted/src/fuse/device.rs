@@ -18,8 +18,9 @@ use super::copy::CopyTargets;
 use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
 use super::mount_table_flag::TableFlag;
-use super::mounting::{self, Detach, MountPoint, Options, Staging};
+use super::mounting::{self, Attached, Detach, MountPoint, Options, Staging};
 use super::reader_token::ReaderToken;
+use super::sync_page::SyncPage;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
 use crate::sync::locked;
@@ -51,6 +52,7 @@ mod reload;
 mod superblock;
 mod write_back;
 
+pub(super) use clone::clone_channel;
 pub use details::Details;
 pub use own_calls::{CachedAttributes, OwnCall, Values};
 pub use reader::wall_clock;
@@ -79,6 +81,7 @@ pub(super) struct Device {
     aborted: AtomicBool,
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
     writes_back_copies: AtomicBool,
+    has_cluster_locks: bool,
     token: ReaderToken,
     reader_pause: ReaderPause,
     /// A program has requested an fcntl(2) lock, which any close by its process releases. Until
@@ -88,6 +91,7 @@ pub(super) struct Device {
     relatime: Option<Relatime>,
     is_writable: TableFlag,
     superblock: Superblock,
+    sync_page: Option<Arc<SyncPage>>,
     copy_targets: CopyTargets,
     scope: Scope,
     write_backs: WriteBacks,
@@ -233,6 +237,31 @@ impl Replies {
         }
     }
 
+    /// Whether file locks apply to all hosts.
+    #[must_use]
+    pub fn has_cluster_locks(&self) -> bool {
+        self.0.has_cluster_locks
+    }
+
+    /// Whether the mount shows the live tree, and not a snapshot.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.0.numbering == super::Numbering::default()
+    }
+
+    /// Records that a write is an append, which the kernel takes to begin at this offset, or that
+    /// it is none.
+    pub fn set_append_at(&self, id: RequestId, at: Option<u64>) {
+        let direct = self.is_direct(id);
+        if let Some(format) = self.0.in_flight().get_mut(&id.0) {
+            *format = match at {
+                Some(at) => ReplyFormat::Append { at, direct },
+                None if direct => ReplyFormat::Direct,
+                None => ReplyFormat::Plain,
+            };
+        }
+    }
+
     /// Sets the error with which a request is about to fail.
     pub fn set_errno(&self, id: RequestId, errno: Errno) {
         if let Some(format) = self.0.in_flight().get_mut(&id.0) {
@@ -311,8 +340,7 @@ impl Mount {
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
         let relatime = Relatime::new(options)?;
-        let (fd, point) = mounting::attach(at, options)?;
-        let mut mount = Mount::assemble(fd, point, options, relatime)?;
+        let mut mount = Mount::assemble(mounting::attach(at, options)?, options, relatime)?;
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
@@ -335,8 +363,7 @@ impl Mount {
 
     /// A mount without readers. If that fails, it is unmounted.
     fn assemble(
-        fd: OwnedFd,
-        point: MountPoint,
+        Attached { fd, point, sync_page }: Attached,
         options: &Options,
         relatime: Option<Relatime>,
     ) -> io::Result<Mount> {
@@ -352,6 +379,7 @@ impl Mount {
             caching: options.caching,
             caches_mutable_files: options.caches_mutable_files,
             is_closed: options.is_closed,
+            has_cluster_locks: options.file_locks,
             numbering: options.numbering,
             aborted: AtomicBool::new(false),
             writes_back_copies: AtomicBool::new(false),
@@ -361,6 +389,7 @@ impl Mount {
             relatime: relatime.map(|relatime| relatime.with_device(point.device())),
             is_writable,
             superblock: Superblock::default(),
+            sync_page,
             copy_targets: CopyTargets::default(),
             scope: Scope { device: point.device().to_owned(), is_subdir: options.subdir.is_some() },
             write_backs: WriteBacks::default(),
@@ -383,6 +412,10 @@ impl Mount {
         let has_locks = self.has_locks();
         self.device.can_expire.store(flags & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&self.device)));
+        if let Some(page) = &self.device.sync_page {
+            page.attach(&self.device);
+        }
+
         let pool = Arc::new(Pool::default());
         ioctl_fionbio(&self.device.fd, true)?;
         for index in 0..READERS {
@@ -453,12 +486,6 @@ impl Mount {
         self.point.device()
     }
 
-    /// The reason why the mount is of type `fuse` although [`Options::fuseblk`] prefers `fuseblk`.
-    #[must_use]
-    pub fn fallback_reason(&self) -> Option<&str> {
-        self.point.fallback_reason()
-    }
-
     /// Whether sync(2) and syncfs(2) reach this mount. No INIT flag indicates that, and
     /// distributions backport features, so this makes the kernel sync the mount once and checks for
     /// the request.
@@ -468,6 +495,21 @@ impl Mount {
         // If the call is refused, no request arrives, and the answer is the safe one.
         let _ = superblock.own_call(|| self.point.sync());
         superblock.has_synced.load(Ordering::SeqCst)
+    }
+
+    /// Makes sync(2) and syncfs(2) wait for a new mount that does not [receive
+    /// them](Self::receives_syncfs), by its sync page.
+    ///
+    /// # Errors
+    ///
+    /// If the mount has no page, or its loop device cannot be written.
+    pub fn use_sync_page(&self) -> io::Result<()> {
+        let why = match (&self.device.sync_page, self.point.fallback_reason()) {
+            (Some(page), _) => return page.start_writer(self.point.device()),
+            (None, Some(reason)) => reason,
+            (None, None) => "the kernel does not forward them",
+        };
+        Err(io::Error::other(why))
     }
 
     /// Whether DESTROY has arrived: the file system is no longer mounted anywhere.

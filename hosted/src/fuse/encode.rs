@@ -26,7 +26,7 @@ use zerocopy::IntoBytes;
 const FILE_IO_BYTES: u32 = 128 << 10;
 
 /// The numbers in `st_ino` and `d_ino`. Node ids are always the client's, and by default these too.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Numbering {
     offset: u64,
 }

@@ -11,6 +11,7 @@
 
 use super::Caching;
 use super::encode::Numbering;
+use super::sync_page::{self, SyncPage};
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
 use crate::sys::saved;
@@ -30,14 +31,16 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 mod fuseblk;
 mod own_file;
 mod self_wait;
 mod subdir;
 
+pub(super) use fuseblk::open_page_device;
 pub use fuseblk::remove_loop_device;
-pub(super) use own_file::OwnMount;
+pub(super) use own_file::{OwnFile, OwnMount, working_directories};
 pub(super) use self_wait::NamespacePin;
 pub(super) use self_wait::shed_descriptors;
 pub(super) use subdir::Staging;
@@ -147,7 +150,7 @@ pub(super) struct MountPoint {
     id: Option<u32>,
     by_helper: bool,
     is_fuseblk: bool,
-    /// The reason why the mount is not `fuseblk`, if that was preferred.
+    /// The reason why the mount is not `fuseblk` or has no sync page, if it should.
     fallback_reason: Option<String>,
     /// The connection's `abort` file. Opened at mount, because connection numbers are reused.
     abort: Option<File>,
@@ -210,14 +213,37 @@ pub fn remove_dead_mount(at: &Path, source: &str) -> bool {
     is_dead(at) && stale().is_some_and(|point| point.detach(None, Detach::Lazily).is_ok())
 }
 
-/// Mounts at an existing directory. Returns the connection and the mount point.
-pub(super) fn attach(at: &Path, options: &Options) -> io::Result<(OwnedFd, MountPoint)> {
+/// A mounted file system whose requests are not read yet.
+#[derive(Debug)]
+pub(super) struct Attached {
+    /// Its connection.
+    pub(super) fd: OwnedFd,
+    pub(super) point: MountPoint,
+    pub(super) sync_page: Option<Arc<SyncPage>>,
+}
+
+/// Mounts at an existing directory.
+pub(super) fn attach(at: &Path, options: &Options) -> io::Result<Attached> {
     let path = mount_point(at)?;
-    let (block, fallback_reason) = match options.fuseblk {
-        Fuseblk::Never => (None, None),
-        Fuseblk::Preferred | Fuseblk::Required => match attach_fuseblk(&path, options) {
-            Ok(block) => (Some(block), None),
-            Err(error) if options.fuseblk == Fuseblk::Preferred => (None, Some(error.to_string())),
+
+    let mut fallback_reason = None;
+    let mut page = None;
+    if options.fuseblk != Fuseblk::Never && !options.read_only && sync_page::is_needed() {
+        match SyncPage::new() {
+            Ok(new) => page = Some(new),
+            Err(error) => fallback_reason = Some(format!("it has no sync page: {error}")),
+        }
+    }
+    let (sync_page, page_file) = page.unzip();
+
+    let block = match options.fuseblk {
+        Fuseblk::Never => None,
+        Fuseblk::Preferred | Fuseblk::Required => match attach_fuseblk(&path, options, page_file) {
+            Ok(block) => Some(block),
+            Err(error) if options.fuseblk == Fuseblk::Preferred => {
+                fallback_reason = Some(format!("a fuseblk mount failed: {error}"));
+                None
+            }
             Err(error) => {
                 let what = format!("-o fuseblk needs root and a free loop device: {error}");
                 return Err(io::Error::other(what));
@@ -241,15 +267,25 @@ pub(super) fn attach(at: &Path, options: &Options) -> io::Result<(OwnedFd, Mount
     let number = device_at(&path)?.ok_or(Errno::NOENT)?;
     let point = MountPoint::new(path, number, by_helper);
     let (abort, is_fuseblk) = (open_abort_file(point.number()), pin.is_some());
-    Ok((device, MountPoint { is_fuseblk, fallback_reason, abort, _pin: pin, ..point }))
+    Ok(Attached {
+        fd: device,
+        point: MountPoint { is_fuseblk, fallback_reason, abort, _pin: pin, ..point },
+        sync_page: sync_page.filter(|_| is_fuseblk),
+    })
 }
 
-fn attach_fuseblk(path: &Path, options: &Options) -> io::Result<(OwnedFd, NamespacePin)> {
+/// Mounts on a loop device, which is backed by the root of `page_file` if there is one.
+fn attach_fuseblk(
+    path: &Path,
+    options: &Options,
+    page_file: Option<OwnedFd>,
+) -> io::Result<(OwnedFd, NamespacePin)> {
     let pin = NamespacePin::new()?;
     // The block size that a `fuse` mount has.
     let block_size = format!(",blksize={}", rustix::param::page_size());
     let (device, data) = connect(options, &block_size)?;
-    fuseblk::mount_on_loop(&options.source, path, mount_flags(options), &data, options.mount_id)?;
+    let backing = fuseblk::Backing::new(page_file)?;
+    fuseblk::mount_on_loop(options, path, mount_flags(options), &data, &backing)?;
     Ok((device, pin))
 }
 

@@ -277,8 +277,10 @@ impl Coherence {
         match Role::of(&request.op) {
             Role::Queued(ino) => locked(&self.pages).enqueue(ino, id, request),
             Role::WritesBack(ino)
-                if kernel.writes_back_copies() && locked(&self.pages).is_late(&request.op) =>
+                if kernel.writes_back_copies()
+                    && let Some(condition) = locked(&self.pages).condition_if_late(&request.op) =>
             {
+                request.caller.write_if = condition;
                 vec![Work::WatchLateWriteBack(id, ino).into(), Action::Submit(id, request)]
             }
             Role::None
@@ -289,6 +291,31 @@ impl Coherence {
                 vec![Action::Submit(id, request)]
             }
         }
+    }
+
+    /// Whether a write at this offset may be an append although its descriptor has no `O_APPEND`,
+    /// or the reverse. Call it once for each write, before [`begin`](Self::begin).
+    pub fn is_doubtful_write(&self, ino: Ino, offset: u64, details: Details) -> bool {
+        self.attributes.is_doubtful_write(ino, offset, details)
+    }
+
+    /// Whether it is known where the kernel may begin an append to a file that is being written.
+    /// Until then all its writes are doubtful.
+    pub fn knows_append_offsets(&self, ino: Ino) -> bool {
+        self.attributes.knows_append_offsets(ino)
+    }
+
+    /// Records the size that the kernel has for a file during a write, as far as it can be seen.
+    pub fn complete_append_offsets(&self, ino: Ino, size: Option<u64>) {
+        self.attributes.complete_append_offsets(ino, size);
+    }
+
+    /// Forgets a write that has had no effect, and gets no reply before it begins again.
+    #[must_use]
+    pub fn retract(&self, id: RequestId, tracked: &Tracked) -> Vec<Action> {
+        self.attributes.on_written(&tracked.call);
+        let Role::Queued(ino) = tracked.role else { return Vec::new() };
+        locked(&self.pages).dequeue(ino, id, None)
     }
 
     /// Records that the client has started to transfer data for a request, under its lock.

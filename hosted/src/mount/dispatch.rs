@@ -22,6 +22,8 @@
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
 //! [`deadlocks`] repeats a wait for a file lock that must not fail with EDEADLK.
+//! [`directories`] can hold a change after stage 2, to look for its caller's locks of directories.
+//! [`placement`] repeats a write whose flags may contradict its descriptor.
 //! [`release`] tests the locks of a file before its data is released, or gets checksums.
 //! [`internal`] requests begin at stage 2, and their thread does stages 6 and 10.
 //!
@@ -50,6 +52,7 @@ use crate::sys::blocking_pool::BlockingPool;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use directories::Directories;
 use failed_writes::{FailedWrites, write_handle};
 use filler::Filler;
 use internal::IS_STEP_OWED;
@@ -80,6 +83,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod deadlocks;
+mod directories;
 mod errno;
 mod failed_writes;
 mod failures;
@@ -89,6 +93,7 @@ pub(super) mod internal;
 mod invalidation;
 mod offline;
 mod pending;
+mod placement;
 mod release;
 mod reload;
 mod reply;
@@ -128,6 +133,7 @@ pub struct Dispatcher<H: ClientHandle> {
     clones_copies: AtomicBool,
     atimes: AtimeQueue,
     filler: Filler,
+    directories: Directories,
     own_listing: OwnListing,
     failed_writes: FailedWrites,
     data_log: Mutex<DataLog>,
@@ -173,6 +179,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             clones_copies: AtomicBool::new(true),
             atimes: AtimeQueue::default(),
             filler,
+            directories: Directories::default(),
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
             data_log: Mutex::default(),
@@ -215,6 +222,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
         })?;
         dispatcher.spawn("checksums".to_owned(), |this| this.filler.run(this))?;
+        dispatcher.spawn("directories".to_owned(), Dispatcher::tend_directories)?;
         dispatcher.spawn("offline".to_owned(), |this| {
             while let Some(id) = this.waiters.next() {
                 this.repeat(id);
@@ -262,6 +270,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Stops the threads. Call it after the kernel has ended the connection.
     pub fn close(&self) {
         self.filler.close();
+        self.directories.close();
         self.workers.close();
         self.interrupts.close();
         self.waiters.close();
@@ -303,6 +312,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                     Answer::Done { result: Err(OpError::Restarted), .. } => {
                         self.abandon_transfer(id);
                         self.repeat(id);
+                        freed = true;
+                    }
+                    Answer::Done { result: Err(OpError::NotAtEnd), .. } => {
+                        self.place_by_flags(id);
                         freed = true;
                     }
                     Answer::Done { result: Err(error), buffer, ttl } => {
@@ -409,6 +422,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             && (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
                 || !changed.is_empty());
         let details = Details { is_ioctl, ..details };
+        self.confine_doubtful_write(&mut request, details);
         let tracked = self.coherence.begin(monotonic_now(), (id, &request), details);
         let is_direct_read = matches!(request.op, Op::Read { .. });
         let changed = match request.op {
@@ -435,7 +449,12 @@ impl<H: ClientHandle> Dispatcher<H> {
                     this.perform(Action::Submit(id, request));
                 });
             }
-            _ => self.enqueue(id, request),
+            _ if details.is_internal => self.enqueue(id, request),
+            _ => {
+                if let Some(request) = self.unless_awaiting_look(id, request) {
+                    self.enqueue(id, request);
+                }
+            }
         }
     }
 

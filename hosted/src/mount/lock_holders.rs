@@ -57,6 +57,11 @@ impl LockHolders {
         }
     }
 
+    /// The mount's major and minor device number, once it has them.
+    pub(super) fn device(&self) -> Option<(u32, u32)> {
+        self.device.get().copied()
+    }
+
     /// Answers an inquiry. Blocks while a process that it examines is in execve(2).
     pub(super) fn is_holder(&self, inquiry: &Inquiry) -> bool {
         let Some(line) = (0..ATTEMPTS).find_map(|_| ancestry(inquiry.thread)) else { return true };
@@ -158,7 +163,7 @@ impl Known {
 }
 
 /// A thread's process, as seen through that thread, and then its ancestors.
-fn ancestry(thread: u32) -> Option<Vec<(Identity, Process)>> {
+pub(super) fn ancestry(thread: u32) -> Option<Vec<(Identity, Process)>> {
     let mut seen = Process::thread(thread)?;
     let mut id = seen.status().ok()?.process()?;
     let mut line = Vec::new();

@@ -1,4 +1,5 @@
-//! Proof that a thread has returned from its last system call on a file system.
+//! The system call of a thread that waits for a mount, and proof that a thread has returned from
+//! its last one on a file system.
 //!
 //! `/proc/TID/syscall` is a consistent snapshot of the call in which a thread is blocked; see
 //! `proc_pid_syscall(5)`. Reading it takes the right to trace the thread.
@@ -8,9 +9,19 @@
 //! * Anything that is unknown, unreadable or ambiguous proves nothing.
 
 use super::procfs::Process;
+use super::threads;
 use nix::libc;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
+use std::time::{Duration, Instant};
+
+/// The first and the longest pause between two looks at a thread that is not asleep yet.
+const POLL_MIN: Duration = Duration::from_micros(20);
+const POLL_MAX: Duration = Duration::from_millis(1);
+/// A thread that has run for this long since its request does not wait for the reply.
+const RUN_TIME_MAX: Duration = Duration::from_millis(20);
+/// How long to wait for a thread whose run time cannot be read.
+const BLIND_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Calls that can block, and that neither walk a path nor request a file's attributes.
 const UNRELATED: &[libc::c_long] = &[
@@ -54,6 +65,63 @@ const TRANSFERS: [libc::c_long; 4] =
     [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev];
 /// Prefixes of those descriptors' links in `/proc/TID/fd`.
 const STREAMS: [&str; 5] = ["pipe:[", "socket:[", "/dev/pts/", "/dev/tty", "/dev/console"];
+
+/// The call in which a program's thread is blocked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SystemCall {
+    /// Its number, or -1 if the thread is in no call.
+    pub number: i64,
+    /// The registers that carry arguments.
+    pub arguments: [u64; 6],
+    /// The program has 32 bits, and so numbers its calls differently.
+    pub is_32_bit: bool,
+}
+
+impl SystemCall {
+    /// Parses a line of `/proc/TID/syscall`.
+    fn parse(line: &str) -> Option<SystemCall> {
+        let mut fields = line.split_ascii_whitespace();
+        let number = fields.next()?.parse().ok()?;
+        let hex = |field: &str| u64::from_str_radix(field.strip_prefix("0x")?, 16).ok();
+        let values: Vec<u64> = fields.map(hex).collect::<Option<_>>()?;
+        let [arguments @ .., stack, counter] = &values[..] else { return None };
+
+        // Kernel threads and io_uring workers have no program counter, and show a call that they
+        // are not in.
+        (*counter != 0).then(|| SystemCall {
+            number,
+            arguments: arguments.try_into().unwrap_or_default(),
+            is_32_bit: u32::try_from(stack | counter).is_ok(),
+        })
+    }
+}
+
+/// The call of a thread that has sent a request, once it sleeps. `None` if it cannot be observed,
+/// goes on without the reply, or does not sleep within this `patience`.
+#[must_use]
+pub fn awaited_call(thread: u32, patience: Duration) -> Option<SystemCall> {
+    let process = Process::thread(thread)?;
+    let began = Instant::now();
+    let mut first_run_time = None;
+    let mut pause = POLL_MIN;
+    loop {
+        let line = process.read("syscall").ok()?;
+        if !line.starts_with("running") {
+            return SystemCall::parse(&line);
+        }
+
+        // A thread may wait for a processor for any length of time.
+        let may_sleep_yet = match threads::run_time(thread) {
+            Some(time) => time.saturating_sub(*first_run_time.get_or_insert(time)) < RUN_TIME_MAX,
+            None => first_run_time.is_some() || began.elapsed() < BLIND_WAIT_MAX,
+        };
+        if !may_sleep_yet || began.elapsed() >= patience {
+            return None;
+        }
+        std::thread::sleep(pause);
+        pause = POLL_MAX.min(2 * pause);
+    }
+}
 
 /// The meaning of a line of `/proc/TID/syscall`.
 #[derive(Debug, PartialEq, Eq)]
@@ -106,22 +174,10 @@ pub fn sleep_state(thread: u32) -> Option<char> {
 }
 
 fn parse(line: &str) -> Call {
-    let mut fields = line.split_ascii_whitespace();
-    let number = fields.next().and_then(|number| number.parse::<libc::c_long>().ok());
-    let hex = |field: &str| u64::from_str_radix(field.strip_prefix("0x")?, 16).ok();
-    let values: Vec<u64> = fields.map(hex).collect::<Option<_>>().unwrap_or_default();
-    let (Some(number), [arguments @ .., stack, counter]) = (number, &values[..]) else {
-        return Call::Unknown;
-    };
-    // Kernel threads and io_uring workers have no program counter, and show a call that they are
-    // not in. 32-bit programs number their calls differently.
-    if *counter == 0 || u32::try_from(stack | counter).is_ok() {
-        return Call::Unknown;
-    }
-    match arguments.first() {
-        Some(fd) if TRANSFERS.contains(&number) => Call::Transfer(*fd),
-        _ if number == -1 || UNRELATED.contains(&number) => Call::Unrelated,
-        _ => Call::Unknown,
+    match SystemCall::parse(line).filter(|call| !call.is_32_bit) {
+        Some(call) if TRANSFERS.contains(&call.number) => Call::Transfer(call.arguments[0]),
+        Some(call) if call.number == -1 || UNRELATED.contains(&call.number) => Call::Unrelated,
+        Some(_) | None => Call::Unknown,
     }
 }
 

@@ -215,6 +215,18 @@ pub struct Fuse {
     /// Where it is mounted.
     #[serde(flatten)]
     pub point: MountPoint,
+    /// The page that stands in for SYNCFS.
+    #[serde(flatten)]
+    pub page: SyncPage,
+}
+
+/// A mount's sync page. Without one, both keys may be missing.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SyncPage {
+    /// The connection of its file.
+    pub sync_page: Option<Fd>,
+    /// The socket to the process that dirties it, if it is in use.
+    pub sync_page_writer: Option<Fd>,
 }
 
 /// An entry of the mount table.

@@ -6,6 +6,7 @@
 //!   process is in execve(2), which can wait for the mount that asks.
 
 use super::procfs::{self, Process};
+use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -43,6 +44,14 @@ pub fn run_time(thread: u32) -> Option<Duration> {
         Process::thread(thread).filter(|thread| are_observable() && is_runnable(thread))?;
     let nanos = thread.read("schedstat").ok()?.split_ascii_whitespace().next()?.parse().ok()?;
     Some(Duration::from_nanos(nanos))
+}
+
+/// Calls `work`. Returns its result, and the processor time that the calling thread has spent on it.
+pub fn processor_time<R>(work: impl FnOnce() -> R) -> (R, Duration) {
+    let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let before = used();
+    let result = work();
+    (result, used().saturating_sub(before))
 }
 
 /// Whether a thread may use a file with this inode number that one of `openers` has opened. The

@@ -5,7 +5,7 @@ use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
     courtesy, failed_calls, freezes, handovers, incidents, journals, offline, orphans, quotas,
     reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged,
-    waiters, write_errors,
+    waiters, write_conditions, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -94,7 +94,10 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(journals::UNREADABLE)
         }
         ReplayWithoutEpochWrite => Script(journals::WRONG_MANUAL_FENCE),
-        ReplyBeforeDirsync => Script(journals::dirsync::THEN_POWER_LOSS),
+        ReplyBeforeDirsync | NfsServerAnsweredBeforeSync => {
+            Script(journals::dirsync::THEN_POWER_LOSS)
+        }
+        WrittenPageCountsAsDirty => Hosted("clean_sync_page_is_caught"),
         IdleNotSynced => Script(journals::syncfs::IDLE),
         SyncfsBeforeDurable => Script(journals::syncfs::THEN_POWER_LOSS),
         UnmountNotLogged => Script(journals::syncfs::UNMOUNT_IN_OUTAGE),
@@ -428,6 +431,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         StaleNotAnswered | RetriedInInvalidation => {
             Core("operation_blocking_an_invalidation_gets_estale")
         }
+        BindTakenForRepeatable => Core("call_that_linux_does_not_repeat_gets_no_estale"),
+        WriteConditionIgnored => Script(write_conditions::BESIDE_ANOTHER_WRITER),
+        LateCopyTakenForCurrent => Hosted("unconditional_late_copy_is_caught"),
         OutageMakesBlocksBad => Core("outage_taken_for_bad_block_is_caught"),
         ParityOmitsBlock => Core("parity_omitting_a_block_caught"),
         MirrorNotWritten | MirrorNotFreed | MirrorRootNotWritten | MirrorRingNotRead

@@ -45,6 +45,7 @@ pub mod trims;
 pub mod trouble;
 pub mod unchanged;
 pub mod waiters;
+pub mod write_conditions;
 pub mod write_errors;
 
 use super::coherence::{exact_reads, reopened};
@@ -342,6 +343,7 @@ pub const ALL: &[Script] = &[
     reverts::MOUNT_RELEASES,
     reverts::MOUNT_JOURNAL,
     reverts::MOUNT_IN_DOUBT,
+    write_conditions::BESIDE_ANOTHER_WRITER,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,

@@ -171,6 +171,8 @@ pub struct Platform {
     pub visibility: Visibility,
     /// The host's `fs.protected_regular`.
     pub protected_regular: u8,
+    /// The caller of the calls without a thread, apart from their user and group.
+    pub plain_caller: Caller,
 }
 
 impl Platform {
@@ -226,6 +228,7 @@ impl Platform {
             block_requests: 0,
             flushes_to_fail: 0,
             threads: BTreeMap::new(),
+            plain_caller: Caller::new(0, 0, 1),
             visibility: Visibility::Full,
             protected_regular: 0,
         })
@@ -290,7 +293,9 @@ impl Platform {
 
     fn caller(&self, id: u64, call: &Call) -> Caller {
         let User { uid, gid, .. } = call.user;
-        let Some(&(pid, check)) = self.threads.get(&id) else { return Caller::new(uid, gid, 1) };
+        let Some(&(pid, check)) = self.threads.get(&id) else {
+            return Caller { uid, gid, ..self.plain_caller.clone() };
+        };
         let removes = matches!(call.op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. });
         let caller = match self.visibility {
             Visibility::NoThread => Caller::checked(uid, gid, 0),

@@ -42,7 +42,7 @@ use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
-    SyncScope, Transfer, WriteAt,
+    SyncScope, Transfer, WriteAt, WriteCondition,
 };
 use crate::format::checksums::Unit;
 use crate::format::extent::Extent;
@@ -130,6 +130,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
 
         let mut inode = self.lock_for_write(ino, at, len)?;
+        self.check_write_condition(ino, &inode)?;
         let bytes = self.bytes_to_write(&inode, at, len)?;
         let write = Write {
             ino,
@@ -196,6 +197,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         let inode = self.file(ino)?;
         self.task.file_state = Some((&inode).into());
         Ok(inode)
+    }
+
+    /// Fails a write that has no place yet, unless the file is as its caller requires.
+    fn check_write_condition(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
+        mutant!(WriteConditionIgnored => return Ok(()));
+        match self.caller.write_if {
+            _ if self.task.at.is_some() => Ok(()),
+            WriteCondition::SizeIs(size) if size != inode.size => Err(OpError::NotAtEnd.into()),
+            WriteCondition::UnchangedSince(grant) => {
+                let epochs = self.transfer_epochs((ino, inode), false);
+                let is_unchanged = epochs.is_some_and(|epochs| epochs.since <= grant);
+                if is_unchanged { Ok(()) } else { Err(OpError::Io.into()) }
+            }
+            WriteCondition::Always | WriteCondition::SizeIs(_) => Ok(()),
+        }
     }
 
     /// The bytes that a write covers, if the file permits it. Write-back ends at EOF.

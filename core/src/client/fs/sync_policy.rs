@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! * A request that the policy covers succeeds only when its changes are [synced](super::Synced).
+//!   For the kernel's NFS server, the policy is always [`SyncPolicy::Metadata`].
 //! * It keeps its locks meanwhile, so no other client has changed what its reply describes.
 
 use super::{Fs, OpAttempt, Stop, Task, Wait};
@@ -61,9 +62,13 @@ impl Fs<'_> {
 impl OpAttempt<'_, '_, '_, '_> {
     /// Executes a request, and waits for a sync if the policy asks for that.
     pub(super) fn execute_and_sync(&mut self, op: &Op) -> Result<Reply, Stop> {
+        let is_nfs_server = self.caller.is_nfs_server;
+        mutant!(NfsServerAnsweredBeforeSync => let is_nfs_server = false);
+        let policy = if is_nfs_server { SyncPolicy::Metadata } else { self.cx.sync_policy };
+
         let held = match self.task.held_reply.take() {
             Some(held) => held,
-            None if !self.cx.sync_policy.covers(op) => return self.execute(op),
+            None if !policy.covers(op) => return self.execute(op),
             None => HeldReply { reply: self.execute(op)?, edits: self.cx.items.edits() },
         };
         mutant!(ReplyBeforeDirsync => return Ok(held.reply));

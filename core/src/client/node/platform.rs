@@ -51,7 +51,7 @@ impl<'m> Mount<'m> {
             }
         }
         let closed = match request.op {
-            Op::Release { ino, handle } => Some((ino, handle)),
+            Op::Release { ino, handle } | Op::Releasedir { ino, handle } => Some((ino, handle)),
             _ => None,
         };
         let park = match request.op {

@@ -8,7 +8,9 @@ use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::client::items::Edit;
 use crate::client::items::key::key_bytes;
-use crate::client::op::{Answer, Caller, NameBuf, Op, OpError, Request, RequestId};
+use crate::client::op::{
+    Answer, Caller, NameBuf, NewMode, NewNode, Op, OpError, Request, RequestId,
+};
 use crate::format::item::Time;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
@@ -912,10 +914,11 @@ fn blocks_are_not_returned_during_write_behind() {
     activate(None);
 }
 
-/// The kernel caches dentries of a directory. An unlink there waits for a write lock while another
-/// client's revoke arrives. Returns true if the unlink fails with ESTALE, so that the dentries can
-/// be invalidated.
-fn gets_estale_retry(pid: u32) -> bool {
+const CACHED_DIR: Ino = Ino(1 << 10);
+
+/// The kernel caches dentries of a directory. A change there, request 2, waits for a write lock
+/// while another client's revoke arrives.
+fn change_beside_invalidation(caller: Caller, op: Op) -> Rig {
     let mut limits = MountLimits::small();
     limits.locks.ttl = Duration::from_secs(1);
     let mut rig = Rig::with(&limits);
@@ -926,13 +929,46 @@ fn gets_estale_retry(pid: u32) -> bool {
     rig.run(STEP);
     rig.grant();
     rig.run(Duration::from_secs(1));
-    let dir = Ino(1 << 10);
-    assert_eq!(rig.mount.engine.locks.grant_ttl(rig.now, &LockName::inode(dir)), limits.locks.ttl);
-    assert!(rig.submit_from(pid, 2, Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() }));
+
+    let lock = LockName::inode(CACHED_DIR);
+    assert_eq!(rig.mount.engine.locks.grant_ttl(rig.now, &lock), limits.locks.ttl);
+    let request = Request { caller, now: Time::default(), op, buffer: None };
+    assert!(rig.mount.submit(rig.now, RequestId(2), request).is_ok());
     rig.run(3 * STEP);
-    assert_eq!(rig.asked, [(LockName::inode(dir), Mode::Write)]);
+    assert_eq!(rig.asked, [(lock, Mode::Write)]);
+
     rig.revoke();
     rig.run(5 * STEP);
+    rig
+}
+
+#[test]
+fn call_that_linux_does_not_repeat_gets_no_estale() {
+    let name = || NameBuf::parse(b"x").unwrap();
+    let is_stale = |is_nfs_server| {
+        let caller = Caller { is_nfs_server, ..Caller::new(0, 0, 1) };
+        let rig = change_beside_invalidation(caller, Op::Unlink { dir: CACHED_DIR, name: name() });
+        rig.answers.contains(&(RequestId(2), Err(OpError::Stale)))
+    };
+    let is_repeatable = |node| {
+        let mode = NewMode { permissions: 0o600, umask: 0 };
+        let caller = Caller::new(0, 0, 1);
+        let op = Op::Mknod { dir: CACHED_DIR, name: name(), mode, node };
+        Request::<()> { caller, now: Time::default(), op, buffer: None }.is_repeatable()
+    };
+    assert!(is_stale(false) && !is_stale(true));
+    assert!(is_repeatable(NewNode::Fifo) && !is_repeatable(NewNode::Socket));
+
+    activate(Some(Mutant::BindTakenForRepeatable));
+    assert!(is_stale(true));
+    activate(None);
+}
+
+/// Whether an unlink fails with ESTALE, so that the dentries can be invalidated.
+fn gets_estale_retry(pid: u32) -> bool {
+    let dir = CACHED_DIR;
+    let unlink = Op::Unlink { dir, name: NameBuf::parse(b"x").unwrap() };
+    let mut rig = change_beside_invalidation(Caller::new(0, 0, pid), unlink);
     if pid == 0 {
         return rig.answers.contains(&(RequestId(2), Err(OpError::Stale)));
     }

@@ -213,7 +213,7 @@ fn errno_name(error: OpError) -> &'static str {
         OpError::NoSuchAddress => "ENXIO",
         OpError::TooBig => "E2BIG",
         OpError::BadHandle => "EBADF",
-        OpError::Again | OpError::Restarted => "EAGAIN",
+        OpError::Again | OpError::Restarted | OpError::NotAtEnd => "EAGAIN",
         OpError::NoMemory => "ENOMEM",
         OpError::AccessDenied => "EACCES",
         OpError::Busy => "EBUSY",

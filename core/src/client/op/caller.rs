@@ -1,5 +1,6 @@
 //! The caller of a request, and the questions that the core asks the platform about it.
 
+use crate::lock::client::epochs::Epoch;
 use heapless::Vec;
 
 /// Most questions that are asked for one request. Any further one counts as
@@ -30,6 +31,24 @@ pub struct Caller {
     pub may_keep_setid: bool,
     /// Whether the kernel has checked the file's current mode and owner.
     pub check: KernelCheck,
+    /// It is the kernel's NFS server. That acknowledges a change of metadata as durable, and passes
+    /// [`Stale`](super::OpError::Stale) on to its client.
+    pub is_nfs_server: bool,
+    /// What a write requires of its file.
+    pub write_if: WriteCondition,
+}
+
+/// What a write requires of its file, under the lock and before it has any effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum WriteCondition {
+    /// Nothing.
+    #[default]
+    Always,
+    /// It has this size. Otherwise [`NotAtEnd`](super::OpError::NotAtEnd).
+    SizeIs(u64),
+    /// No other client has changed its data since this [grant](super::ReplyTtl::grant). Otherwise,
+    /// or if that is unknown, [`Io`](super::OpError::Io).
+    UnchangedSince(Epoch),
 }
 
 /// The age of the mode and the owner by which a kernel has checked access to a file.
@@ -57,6 +76,8 @@ impl Caller {
             by_number: false,
             may_keep_setid: false,
             check: KernelCheck::Current,
+            is_nfs_server: false,
+            write_if: WriteCondition::Always,
         }
     }
 
@@ -73,6 +94,8 @@ impl Caller {
             by_number: false,
             may_keep_setid: false,
             check: KernelCheck::Current,
+            is_nfs_server: false,
+            write_if: WriteCondition::Always,
         }
     }
 

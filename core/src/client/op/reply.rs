@@ -155,6 +155,9 @@ pub enum OpError {
     /// The request is a read that has begun, and must now wait for more than the device. The
     /// platform frees its buffer and submits it again at once, so no program sees this. EAGAIN
     Restarted,
+    /// The file does not have the size that a write [requires](super::WriteCondition::SizeIs). The
+    /// platform submits it again without that, so no program sees this. EAGAIN
+    NotAtEnd,
 }
 
 impl From<NameError> for OpError {

@@ -21,7 +21,7 @@ pub struct ReplyTtl {
     /// [`Invalidation::number`](crate::lock::client::kernel_cache::Invalidation). `None` if it was
     /// made under no lock.
     pub invalidations: Option<u64>,
-    /// Identifies the grant of the lock under which the attributes of a single inode were read.
+    /// Identifies the grant of the lock under which a single inode or its pages were read.
     pub grant: Epoch,
     /// The operation did not wait for a lock.
     pub is_prompt: bool,

@@ -56,6 +56,8 @@ pub(super) struct Mount {
     pub(super) kind: String,
     /// Its options, if its process can be examined.
     pub(super) option_list: Option<String>,
+    /// A process keeps its sync page.
+    pub(super) has_sync_page: bool,
     /// nfs-ganesha has files open in it.
     pub(super) has_ganesha: bool,
     /// Its counters and locks, for a report's file.
@@ -198,8 +200,18 @@ fn ganesha_exports(table: &[MountEntry]) -> BTreeSet<String> {
     .collect()
 }
 
+/// The devices for which `outrider sync-page` runs.
+fn sync_page_devices() -> Vec<String> {
+    let device = |(_, process): (u32, Process)| match &process.arguments()[..] {
+        [_, command, device] if command == "sync-page" => Some(device.clone()),
+        _ => None,
+    };
+    Process::all(Path::new("/proc")).filter_map(device).collect()
+}
+
 fn mounts_of(device: &Path, mut table: Vec<MountEntry>) -> Vec<Mount> {
     let exported = ganesha_exports(&table);
+    let paged = sync_page_devices();
     let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());
     table.retain(|entry| entry.is_outrider() && Path::new(&entry.source) == device);
     table.sort_by(|one, other| one.device.cmp(&other.device));
@@ -207,6 +219,7 @@ fn mounts_of(device: &Path, mut table: Vec<MountEntry>) -> Vec<Mount> {
     let mount = |entry: MountEntry| Mount {
         path: entry.path.display().to_string(),
         option_list: option_list(&entry),
+        has_sync_page: paged.contains(&entry.device),
         has_ganesha: exported.contains(&entry.device),
         kind: entry.kind,
         details: Value::Null,

@@ -20,17 +20,11 @@ pub(super) type Version = (u32, u32);
 const OLDEST: Version = (5, 11);
 
 /// The limitations of the versions from the first up to, but without, the second.
-const LIMITATIONS: [(Version, Version, &str); 5] = [
+const LIMITATIONS: [(Version, Version, &str); 4] = [
     (OLDEST, (6, 1), "Outrider was never tested on this kernel, and O_TMPFILE fails."),
     (OLDEST, (6, 2), "The kernel cannot cache names, so each lookup is a request."),
     (OLDEST, (6, 6), "mmap with MAP_SHARED fails, and some databases need it."),
     (OLDEST, (6, 12), "Mounts cannot be id-mapped."),
-    (
-        (6, 6),
-        (6, 16),
-        "A late writeback of a shared mapping can overwrite what another host has \
-             written to the same page.",
-    ),
 ];
 
 /// Checks the host whose root directory is `root`.

@@ -1,13 +1,10 @@
 //! The limitations that follow from a mount's options and type.
 
 use super::facts::Mount;
-use super::host::Version;
 use super::remark::{Level, Remark};
+use outrider_hosted::fuse::FORWARDS_SYNC;
 use outrider_hosted::mount::rejoin::RejoinPolicy;
 use outrider_hosted::sys::kernel::Kernel;
-
-/// From this version on, sync(2) is known to reach a `fuseblk` mount.
-const FORWARDS_SYNC: Version = (6, 18);
 
 /// The remarks on one mount.
 pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
@@ -16,7 +13,8 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
         return vec![Level::Unknown.remark("options", "Its process cannot be examined.", remedy)];
     };
     let (is_live, writes) = (!options.serverless, !options.read_only);
-    let misses_sync = mount.kind != "fuseblk.outrider" || kernel.is_before(FORWARDS_SYNC);
+    let lacks_page = kernel.is_before(FORWARDS_SYNC) && !mount.has_sync_page;
+    let misses_sync = mount.kind != "fuseblk.outrider" || lacks_page;
     let all = [
         (
             !options.verify,
@@ -60,11 +58,11 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
         ),
         (
             writes && misses_sync,
-            Level::Note,
+            Level::Warning,
             "sync and syncfs do not wait for this mount, so a crash right after them can \
              lose a second of changes.",
-            "Use fsync or `sync PATH`. Otherwise mount as root with fuseblk, on Linux \
-             6.18 or later.",
+            "Unmount it, and mount it again as root with fuseblk. Until then use fsync or \
+             `sync PATH`.",
         ),
     ];
     let applying = all.into_iter().filter(|(applies, ..)| *applies);

@@ -94,14 +94,17 @@ fn limitations_follow_the_kernel() {
     let (kind, option_list) = ("fuseblk.outrider".to_owned(), Some("rw".to_owned()));
     let mount = Mount { kind, option_list, ..Mount::default() };
     for (release, of_kernel, of_mount) in [
-        ("5.10.0-28-amd64", "error", "note"),
-        ("6.1.0", "ok note note note", "note"),
-        ("6.12+deb13", "ok note", "note"),
+        ("5.10.0-28-amd64", "error", "warning"),
+        ("6.1.0", "ok note note note", "warning"),
+        ("6.12+deb13", "ok", "warning"),
         ("7.0-rc1", "ok", "ok"),
     ] {
         let kernel = Kernel(release.to_owned());
         assert_eq!(levels(&host::check("/".as_ref(), &kernel), "kernel"), of_kernel);
         assert_eq!(levels(&limitations::of_mount(&mount, &kernel), "options"), of_mount);
+
+        let with_page = Mount { has_sync_page: true, ..mount.clone() };
+        assert_eq!(levels(&limitations::of_mount(&with_page, &kernel), "options"), "ok");
     }
 }
 

@@ -126,11 +126,7 @@ pub(super) fn last_use(at: &Path, device: &str) -> String {
 }
 
 /// The warning for a mount that sync(2) and syncfs(2) do not reach.
-pub(super) fn without_syncfs(at: &Path, mount: &Mount) -> String {
-    let why = match mount.fallback_reason() {
-        Some(reason) => format!("a fuseblk mount failed: {reason}"),
-        None => "the kernel does not forward them".to_owned(),
-    };
+pub(super) fn without_syncfs(at: &Path, why: &std::io::Error) -> String {
     format!(
         "sync, sync -f and syncfs do not wait for {0} ({why}); fsync does, and so does `sync {0}`, \
          which makes all changes of the mount durable",
@@ -140,15 +136,9 @@ pub(super) fn without_syncfs(at: &Path, mount: &Mount) -> String {
 
 /// This kernel's limitation of shared mappings, if it has one.
 pub(super) fn mmap_limitation(mount: &Mount) -> Option<&'static str> {
-    if !mount.maps_shared() {
-        return Some(
-            "mmap with MAP_SHARED fails on this kernel, and some databases need it: use Linux 6.16 \
-             or later, or -o pagecache for read-only mappings of files that have just changed",
-        );
-    }
-    mount.replies().writes_back_copies().then_some(
-        "before Linux 6.16, late write-back of a shared writable mapping can overwrite another \
-         host's change to the same page: do not write to a file that another host maps writable",
+    (!mount.maps_shared()).then_some(
+        "mmap with MAP_SHARED fails on this kernel, and some databases need it: use Linux 6.6 or \
+         later, or -o pagecache for read-only mappings of files that have just changed",
     )
 }
 

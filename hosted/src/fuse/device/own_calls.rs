@@ -1,5 +1,6 @@
 //! The daemon's system calls on the files of its own mount, by which it sets their attributes in
-//! the kernel and reads them back. No notification can do either.
+//! the kernel, reads them back, waits for their write-back, and moves directories. No notification
+//! can do these.
 //!
 //! The daemon needs the privileges of root to reach a file by its number.
 //!
@@ -12,18 +13,20 @@
 //! * The requests of such a call are recognised by their thread.
 
 use super::{Device, Replies};
-use crate::fuse::mounting::{OwnMount, shed_descriptors};
+use crate::fuse::mounting::{OwnFile, OwnMount, shed_descriptors, working_directories};
 use crate::sync::locked;
 use crate::sys::blocking_pool::BlockingPool;
+use crate::sys::threads::processor_time;
 use outrider_core::client::op::Attr;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 /// The attributes by which the kernel checks permissions, and ends reads and mappings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +59,8 @@ pub enum OwnCall {
     Refresh,
     /// [`Replies::seek_end`].
     Seek,
+    /// [`Replies::await_write_backs`].
+    Flush,
 }
 
 /// The threads for those calls.
@@ -134,10 +139,51 @@ impl Replies {
         });
     }
 
+    /// Waits until all write-backs that the kernel has begun for a file have ended, by opening and
+    /// closing it. That takes its inode lock, and consumes the error of a failed one, which it
+    /// returns. `None` if the file cannot be opened.
+    #[must_use]
+    pub fn await_write_backs(&self, ino: Ino) -> Option<io::Result<()>> {
+        self.visit(move |device, mount| {
+            let flush = || device.write_backs.open_file(mount, ino).map(OwnFile::close);
+            device.own_calls.as_call(OwnCall::Flush, flush)
+        })
+    }
+
+    /// Makes the kernel look these names up, from the root down. Returns whether they lead to `dir`.
+    #[must_use]
+    pub fn look_up(&self, names: Vec<Box<[u8]>>, dir: Ino) -> bool {
+        self.visit(move |_, mount| mount.look_up(&names)) == Some(dir)
+    }
+
+    /// Makes the kernel look up the path that it has for a directory, so that it drops the names
+    /// that are gone. Returns whether it could.
+    #[must_use]
+    pub fn look_up_cached_path(&self, dir: Ino) -> bool {
+        self.visit(move |_, mount| mount.look_up_cached_path(dir)).is_some()
+    }
+
+    /// The directories of this mount in which processes work, and the processor time that it has
+    /// taken to find them.
+    #[must_use]
+    pub fn working_directories(&self) -> (BTreeSet<Ino>, Duration) {
+        let find =
+            |device: &Device| Ok(processor_time(|| working_directories(&device.scope.device)));
+        self.isolated(find).unwrap_or_default()
+    }
+
     /// Makes calls on the mount in another thread, and waits for that. `None` if they fail.
     fn visit<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Device, &OwnMount) -> io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        self.isolated(|device| call(device, &OwnMount::enter(&device.scope.device)?))
+    }
+
+    /// Runs a call in a thread without the process's descriptors, and waits for that.
+    fn isolated<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Device) -> io::Result<T> + Send + 'static,
     ) -> Option<T> {
         let pool = self.0.own_calls.pool.get_or_init(|| BlockingPool::new("own-call").ok());
         let pool = pool.as_ref()?;
@@ -147,8 +193,7 @@ impl Replies {
         let result = self.0.superblock.own_call(|| {
             pool.run(move || {
                 isolate_thread();
-                let result =
-                    OwnMount::enter(&device.scope.device).and_then(|mount| call(&device, &mount));
+                let result = call(&device);
                 // The last reference closes descriptors, which this thread does not have.
                 drop(device);
                 let _ = sender.send(result);

@@ -6,10 +6,10 @@ use crate::fuse::Filesystem;
 use crate::fuse::buffer::{Buffer, Pool};
 use crate::fuse::caller::{identify, identify_fully, visible_pid};
 use crate::fuse::calls::{Checked, Unchecked};
-use crate::fuse::closed;
 use crate::fuse::decode::{self, BufferSpec, HEAD_BYTES, Message, ReplyFormat};
 use crate::fuse::spinning::Spinning;
 use crate::fuse::wire::{InHeader, opcode};
+use crate::fuse::{closed, nfs_server};
 use outrider_core::client::op::{Caller, Op, OpBuffer, Request, RequestId};
 use outrider_core::file_locks::Family;
 use outrider_core::format::Ino;
@@ -92,7 +92,7 @@ impl<F: Filesystem> Reader<F> {
         let Ok((mut header, body)) = InHeader::read_from_prefix(head) else { return };
         self.device.token.note_request(header.unique, header.pid);
         header.pid = visible_pid(&header);
-        if self.device.is_closed && !closed::admits(&header) {
+        if (self.device.is_closed && !closed::admits(&header)) || nfs_server::refuses(&header) {
             return self.on_message(&header, Message::Refused(Errno::ACCESS));
         }
         let decoded = if header.opcode == opcode::WRITE {
@@ -119,6 +119,7 @@ impl<F: Filesystem> Reader<F> {
             }
             Message::Copy(range) => {
                 self.device.in_flight().insert(header.unique, ReplyFormat::Plain);
+                self.device.on_change();
                 let id = RequestId(header.unique);
                 if !self.device.copy_targets.contains(range.to.handle)
                     || !self.filesystem.handle_copy(id, identify_fully(header), range)
@@ -192,6 +193,9 @@ impl<F: Filesystem> Reader<F> {
             return Err(Errno::ROFS);
         }
         self.device.in_flight().insert(header.unique, ReplyFormat::Call(format));
+        if op.writes() {
+            self.device.on_change();
+        }
         let caller = Caller { by_number: true, ..Caller::new(0, 0, header.pid) };
         let request = Request { caller, now: wall_clock(), op, buffer };
         self.filesystem.handle_request(RequestId(header.unique), request);
@@ -219,6 +223,10 @@ impl<F: Filesystem> Reader<F> {
     fn dispatch(&self, header: &InHeader, op: Op, buffer: Option<OpBuffer<Buffer>>) {
         let now = wall_clock();
         self.device.observe_request(RequestId(header.unique), header.pid, &op);
+        if op.writes() {
+            self.device.on_change();
+        }
+
         let caller = identify(header, &op);
         let request = Request { caller, now, op, buffer };
         self.filesystem.handle_request(RequestId(header.unique), request);

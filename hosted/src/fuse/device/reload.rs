@@ -12,7 +12,8 @@ use super::{Mount, Replies};
 use crate::fuse::Filesystem;
 use crate::fuse::atime::Relatime;
 use crate::fuse::decode::{Caching, ReplyFormat};
-use crate::fuse::mounting::{MountPoint, Options};
+use crate::fuse::mounting::{Attached, MountPoint, Options};
+use crate::fuse::sync_page::SyncPage;
 use crate::fuse::wire::init;
 use crate::sys::bundle::Fd;
 use crate::sys::saved;
@@ -75,6 +76,12 @@ impl Mount {
             receives_syncfs: device.superblock.has_synced.load(SeqCst),
             flushes_on_close: false,
             point: self.point.save()?,
+            page: device
+                .sync_page
+                .as_ref()
+                .map(|page| page.save())
+                .transpose()?
+                .unwrap_or_default(),
         })
     }
 
@@ -99,7 +106,9 @@ impl Mount {
             None => (connection, None),
         };
         let relatime = Relatime::new(options)?;
-        let mut mount = Mount::assemble(fd, MountPoint::restore(saved.point)?, options, relatime)?;
+        let point = MountPoint::restore(saved.point)?;
+        let sync_page = SyncPage::restore(saved.page)?;
+        let mut mount = Mount::assemble(Attached { fd, point, sync_page }, options, relatime)?;
         mount.anchor = anchor;
         let device = &mount.device;
         device.writes_back_copies.store(saved.writes_back_copies, SeqCst);

@@ -2,10 +2,15 @@
 //!
 //! The kernel holds the superblock's `s_umount` lock while it waits for either reply, and sync(2)
 //! needs that lock for every mount. A handler must therefore reply within a bounded time.
+//!
+//! A write of the [sync page](crate::fuse::sync_page) reaches the handler as a SYNCFS.
 
+use super::reader_pause::Busy;
 use super::{Device, Replies};
+use crate::fuse::sync_page::hides_syncfs;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 
 /// The receiver of these requests. It runs on a reader thread, so it must not block.
@@ -23,7 +28,15 @@ pub trait SuperblockHandler: Send + Sync + std::fmt::Debug {
 #[must_use]
 pub struct PendingReply {
     device: Arc<Device>,
-    unique: u64,
+    request: Asked,
+}
+
+#[derive(Debug)]
+enum Asked {
+    /// A request of the mount's own connection, by its id.
+    Directly(u64),
+    /// A write of the sync page, whose thread waits here.
+    ByPage(Sender<Result<(), Errno>>),
 }
 
 impl Drop for PendingReply {
@@ -33,15 +46,26 @@ impl Drop for PendingReply {
 }
 
 impl PendingReply {
-    fn new(device: &Arc<Device>, unique: u64) -> PendingReply {
+    fn new(device: &Arc<Device>, request: Asked) -> PendingReply {
         device.reader_pause.begin();
-        PendingReply { device: Arc::clone(device), unique }
+        PendingReply { device: Arc::clone(device), request }
+    }
+
+    /// Whether a program is known to wait for it. The kernel also writes a sync page by itself.
+    #[must_use]
+    pub fn has_caller(&self) -> bool {
+        matches!(self.request, Asked::Directly(_))
     }
 
     /// Replies with success or an errno. Does nothing if the connection has ended.
     pub fn send(self, result: Result<(), Errno>) {
-        let error = result.err().map_or(0, |errno| -errno.raw_os_error());
-        let _ = self.device.write_reply(self.unique, error, &[]);
+        match &self.request {
+            Asked::Directly(unique) => {
+                let error = result.err().map_or(0, |errno| -errno.raw_os_error());
+                let _ = self.device.write_reply(*unique, error, &[]);
+            }
+            Asked::ByPage(waiting) => _ = waiting.send(result),
+        }
     }
 }
 
@@ -69,16 +93,53 @@ impl Superblock {
 
 impl Device {
     pub(super) fn on_syncfs(self: &Arc<Self>, unique: u64) {
+        let reply = PendingReply::new(self, Asked::Directly(unique));
+        if hides_syncfs() {
+            return reply.send(Err(Errno::NOSYS));
+        }
+
         self.superblock.has_synced.store(true, SeqCst);
-        let reply = PendingReply::new(self, unique);
+        self.begin_sync(reply);
+    }
+
+    fn begin_sync(&self, reply: PendingReply) {
         match self.superblock.handler.get() {
             Some(handler) => handler.handle_syncfs(reply),
             None => reply.send(Err(Errno::NOSYS)),
         }
     }
 
+    /// Syncs the mount for a write of its sync page, and waits for the result.
+    pub(in crate::fuse) fn sync_for_page(self: &Arc<Self>) -> Result<(), Errno> {
+        let (sender, result) = channel();
+        self.begin_sync(PendingReply::new(self, Asked::ByPage(sender)));
+        result.recv().unwrap_or(Err(Errno::IO))
+    }
+
+    /// Whether any request has no reply yet.
+    pub(in crate::fuse) fn has_requests(&self) -> bool {
+        !self.in_flight().is_empty()
+    }
+
+    /// Waits until no reload pauses the reading, and keeps one from beginning.
+    pub(in crate::fuse) fn await_reading(&self) -> Busy<'_> {
+        self.reader_pause.pass()
+    }
+
+    /// Makes the next sync cover a change, which is in flight and has not been executed.
+    pub(super) fn on_change(&self) {
+        if let Some(page) = &self.sync_page {
+            page.ensure_dirty();
+        }
+    }
+
     pub(super) fn on_destroy(self: &Arc<Self>, unique: u64) {
-        let (superblock, reply) = (&self.superblock, PendingReply::new(self, unique));
+        if let Some(page) = &self.sync_page {
+            page.end();
+        }
+
+        let superblock = &self.superblock;
+        let reply = PendingReply::new(self, Asked::Directly(unique));
         match superblock.handler.get().filter(|_| superblock.own_calls.load(SeqCst) == 0) {
             Some(handler) => {
                 superblock.is_destroyed.store(true, SeqCst);

@@ -22,9 +22,9 @@
 //! * No helper runs on a kernel that writes back copies of pages. There an invalidation waits only
 //!   for the write-backs that it has started itself.
 
-use super::{Delivery, Device, Replies};
+use super::{Delivery, Device, OwnCall, Replies};
 use crate::fuse::decode::{Caching, ReplyFormat};
-use crate::fuse::mounting::OwnMount;
+use crate::fuse::mounting::{OwnFile, OwnMount};
 use crate::sync::locked;
 use crate::sys::procfs;
 use outrider_core::client::op::{Op, OpError, Reply, ReplyTtl, RequestId, WriteAt};
@@ -68,8 +68,10 @@ pub(super) struct WriteBacks {
     runs: Mutex<Runs>,
     /// The number of helpers.
     helpers: AtomicUsize,
-    /// The helpers that are opening a file, by thread, with the file and its cached `mtime`.
+    /// The threads that are opening a file, with the file and its cached `mtime`.
     openers: Mutex<BTreeMap<u32, (Ino, Time)>>,
+    /// The length of `openers`, so that other requests take no lock.
+    opening: AtomicUsize,
     marks: Mutex<BTreeMap<RequestId, Mark>>,
     /// The length of `marks`, so that other replies take no lock.
     marked: AtomicUsize,
@@ -93,9 +95,23 @@ impl WriteBacks {
         mark
     }
 
-    /// The file's cached `mtime`, if this thread is the helper that opens it.
+    /// Opens a file in such a way that the kernel invalidates none of its pages.
+    pub(super) fn open_file(&self, mount: &OwnMount, ino: Ino) -> io::Result<OwnFile> {
+        let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
+        let mtime = mount.cached_mtime(ino)?;
+        locked(&self.openers).insert(thread, (ino, mtime));
+        self.opening.fetch_add(1, SeqCst);
+
+        let file = mount.open_file(ino);
+
+        self.opening.fetch_sub(1, SeqCst);
+        locked(&self.openers).remove(&thread);
+        file
+    }
+
+    /// The file's cached `mtime`, if this thread is opening it that way.
     fn opener(&self, thread: u32, ino: Ino) -> Option<Time> {
-        if self.helpers.load(SeqCst) == 0 {
+        if self.opening.load(SeqCst) == 0 {
             return None;
         }
 
@@ -143,7 +159,8 @@ impl Device {
                     || self.own_calls.of(thread).is_some() =>
             {
                 if let Some(ReplyFormat::File { writes, .. }) = self.in_flight().get_mut(&id.0) {
-                    *writes = false;
+                    // Only the close of a file that is written sends a FLUSH, and waits.
+                    *writes = self.own_calls.of(thread) == Some(OwnCall::Flush);
                 }
             }
             _ => {}
@@ -188,15 +205,7 @@ impl Helper {
     fn run(&self, rest: Rest, held: HeldReply) -> io::Result<()> {
         let (device, (started, has_started)) = (Arc::clone(&self.0), channel::<()>());
         let thread = OwnMount::visit(self.0.scope.device.clone(), move |mount| {
-            let openers = &device.write_backs.openers;
-            let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
-            let mtime = mount.cached_mtime(rest.ino)?;
-
-            locked(openers).insert(thread, (rest.ino, mtime));
-            let file = mount.open_file(rest.ino);
-            locked(openers).remove(&thread);
-
-            let file = file?;
+            let file = device.write_backs.open_file(mount, rest.ino)?;
             let result = file.start_write_back(rest.from);
             drop(started);
             result

@@ -2,7 +2,8 @@
 //!
 //! `fuseblk` needs a block device, but never reads or writes it. The volume's own device will not
 //! do: two mounts would share one superblock, and the kernel's exclusive claim would collide with
-//! the daemon's. So each mount gets an empty loop device.
+//! the daemon's. So each mount gets a loop device, which is empty or has only the
+//! [sync page](crate::fuse::sync_page).
 //!
 //! The kernel resolves the source string to find the device, and then shows the same string in the
 //! mount table. The thread that mounts has a private root directory in which the volume's path
@@ -16,9 +17,11 @@
 //! * The loop device detaches itself when the superblock goes, or when mounting fails, even if
 //!   this process is killed.
 //! * Only a loop device that a mount has created is ever removed.
-//! * Its backing file is in memory, so it keeps no other file system busy.
+//! * Its backing file keeps no other file system busy.
 #![expect(unsafe_code, reason = "the loop ioctls and unshare(2) have no safe wrappers")]
 
+use super::Options;
+use super::self_wait::without_descriptors;
 use crate::fuse::Connection;
 use crate::platform::clock::Polling;
 use crate::sys::host::runtime_dir;
@@ -41,6 +44,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const LOOP_CONTROL: &str = "/dev/loop-control";
+const LOOP_GET_STATUS64: Ioctl = 0x4c05;
 const LOOP_CONFIGURE: Ioctl = 0x4c0a;
 const LOOP_CTL_ADD: Ioctl = 0x4c80;
 const LOOP_CTL_REMOVE: Ioctl = 0x4c81;
@@ -64,31 +68,118 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often another process may take the free loop device first.
 const ATTEMPTS: u32 = 64;
 
+/// The name by which a loop device shows that it has a sync page.
+const PAGE_NAME: &[u8] = b"outrider sync page";
+
 /// The argument of `LOOP_CONFIGURE`; see loop(4).
 #[repr(C)]
 struct LoopConfig {
     fd: u32,
     block_size: u32,
-    /// The fields of `loop_info64` before `lo_flags`.
-    before_flags: [u32; 13],
-    flags: u32,
-    /// Names, key and reserved fields.
-    after_flags: [u64; 30],
+    info: LoopInfo,
+    reserved: [u64; 8],
 }
 
-const _: () = assert!(size_of::<LoopConfig>() == 304);
+/// A `struct loop_info64`.
+#[repr(C)]
+struct LoopInfo {
+    before_flags: [u32; 13],
+    flags: u32,
+    name: [u8; 64],
+    after_name: [u64; 14],
+}
 
-/// Mounts `fuseblk.outrider` at `target`. `source` is an absolute path, for the mount table.
+const _: () = assert!(size_of::<LoopConfig>() == 304 && size_of::<LoopInfo>() == 232);
+
+impl LoopInfo {
+    /// That of a device which detaches itself.
+    fn named(name: &[u8]) -> LoopInfo {
+        let flags = LO_FLAGS_AUTOCLEAR;
+        let mut info =
+            LoopInfo { before_flags: [0; 13], flags, name: [0; 64], after_name: [0; 14] };
+        info.name[..name.len()].copy_from_slice(name);
+        info
+    }
+}
+
+/// The file behind a mount's loop device.
+#[derive(Debug)]
+pub(super) enum Backing {
+    Empty(OwnedFd),
+    /// The root of this mount.
+    SyncPage(OwnedFd),
+}
+
+impl Backing {
+    pub(super) fn new(page_file: Option<OwnedFd>) -> io::Result<Backing> {
+        match page_file {
+            Some(mount) => Ok(Backing::SyncPage(mount)),
+            None => Ok(Backing::Empty(memfd_create("outrider", MemfdFlags::CLOEXEC)?)),
+        }
+    }
+
+    /// Attaches it to an open loop device.
+    fn attach(&self, device: &OwnedFd) -> io::Result<()> {
+        let reopen = |fd: &OwnedFd| {
+            let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
+            rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+        };
+        match self {
+            Backing::Empty(file) => Ok(set_file(device, file, b"")?),
+            // These calls wait for the process's own replies.
+            Backing::SyncPage(mount) => without_descriptors(|| {
+                let file = reopen(mount)?;
+                // The device gets the size that the kernel has cached.
+                rustix::fs::fstat(&file)?;
+                set_file(&reopen(device)?, &file, PAGE_NAME)
+            }),
+        }
+    }
+}
+
+fn set_file(device: &OwnedFd, file: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+    let fd = file.as_raw_fd().cast_unsigned();
+    let config = LoopConfig { fd, block_size: 0, info: LoopInfo::named(name), reserved: [0; 8] };
+
+    // SAFETY: `config` has the layout that the request reads, and outlives the call.
+    match unsafe { ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) } {
+        0 => Ok(()),
+        _ => Err(last_errno()),
+    }
+}
+
+fn last_errno() -> Errno {
+    Errno::from_raw_os_error(nix::errno::Errno::last_raw())
+}
+
+/// Opens the loop device `major:minor` for writing, if it has a sync page. After an unmount, the
+/// number can be that of a device with another program's data.
+pub(in crate::fuse) fn open_page_device(name: &str) -> io::Result<File> {
+    let root = detached("tmpfs")?;
+    let device = open_node(&root, parse_number(name)?)?;
+
+    let mut info = LoopInfo::named(b"");
+    // SAFETY: `info` has the layout that the request writes, and any bytes are valid for it.
+    if unsafe { ioctl(device.as_raw_fd(), LOOP_GET_STATUS64, &raw mut info) } != 0 {
+        return Err(last_errno().into());
+    }
+    if info.name != LoopInfo::named(PAGE_NAME).name {
+        return Err(io::Error::other("it is not the loop device of a mount"));
+    }
+    Ok(device.into())
+}
+
+/// Mounts `fuseblk.outrider` at `target`. The options' `source` is an absolute path.
 pub(super) fn mount_on_loop(
-    source: &str,
+    Options { source, mount_id, .. }: &Options,
     target: &Path,
     flags: MountFlags,
     data: &CStr,
-    mount_id: u32,
+    backing: &Backing,
 ) -> io::Result<()> {
     let control = File::open(LOOP_CONTROL).map_err(step(LOOP_CONTROL))?;
     let root = detached("tmpfs").map_err(step("tmpfs"))?;
-    let _device = attach_loop(&control, &root, mount_id).map_err(step("loop device"))?;
+    let _device = attach_loop(&control, &root, *mount_id, backing).map_err(step("loop device"))?;
     let target = rustix::fs::open(target, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let in_private_root = || {
         // SAFETY: only the root, working directory and umask are unshared, not the descriptors.
@@ -97,7 +188,7 @@ pub(super) fn mount_on_loop(
         fs::create_dir_all(Path::new(source).parent().unwrap_or(Path::new("/")))?;
         fs::rename(NODE, source)?;
         fchdir(&target)?;
-        mount(source, ".", "fuseblk.outrider", flags, data).map_err(step("mount"))
+        mount(source.as_str(), ".", "fuseblk.outrider", flags, data).map_err(step("mount"))
     };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, in_private_root)?;
@@ -120,10 +211,13 @@ fn step<E: Into<io::Error>>(name: &str) -> impl Fn(E) -> io::Error {
     }
 }
 
-/// Attaches a loop device to an empty file: the one that `mount_id` selects, or one of the next, or
-/// else any.
-fn attach_loop(control: &File, root: &OwnedFd, mount_id: u32) -> io::Result<OwnedFd> {
-    let backing = memfd_create("outrider", MemfdFlags::CLOEXEC)?;
+/// Attaches a loop device: the one that `mount_id` selects, or one of the next, or else any.
+fn attach_loop(
+    control: &File,
+    root: &OwnedFd,
+    mount_id: u32,
+    backing: &Backing,
+) -> io::Result<OwnedFd> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     for index in own_indexes(mount_id) {
         let mut next_search = Instant::now();
@@ -132,7 +226,7 @@ fn attach_loop(control: &File, root: &OwnedFd, mount_id: u32) -> io::Result<Owne
                 // Without its record the device stays after the unmount, and is used again.
                 let _ = record_of(index).and_then(File::create);
             }
-            match configure(root, index, &backing) {
+            match configure(root, index, backing) {
                 Ok(device) => return Ok(device),
                 Err(error) if is_taken(&error) => {}
                 Err(_) => {
@@ -156,7 +250,7 @@ fn attach_loop(control: &File, root: &OwnedFd, mount_id: u32) -> io::Result<Owne
         }
     }
     for _ in 0..ATTEMPTS {
-        match configure(root, loop_control(control, LOOP_CTL_GET_FREE, 0)?, &backing) {
+        match configure(root, loop_control(control, LOOP_CTL_GET_FREE, 0)?, backing) {
             Err(error) if is_taken(&error) => {}
             attached => return attached,
         }
@@ -181,37 +275,32 @@ fn is_taken(error: &io::Error) -> bool {
     )
 }
 
-/// Attaches one loop device, and creates [`NODE`] for it in `root`: a container's `/dev` has no
-/// nodes for new devices.
-fn configure(root: &OwnedFd, index: u32, backing: &OwnedFd) -> io::Result<OwnedFd> {
-    let config = LoopConfig {
-        fd: backing.as_raw_fd().cast_unsigned(),
-        block_size: 0,
-        before_flags: [0; 13],
-        flags: LO_FLAGS_AUTOCLEAR,
-        after_flags: [0; 30],
-    };
-    mknodat(root, NODE, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number(index)?)?;
-    let configured = openat(root, NODE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
-        .map_err(io::Error::from)
-        .and_then(|device| {
-            // SAFETY: `config` has the layout that the request reads, and outlives the call.
-            match unsafe { ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &config) } {
-                0 => Ok(device),
-                _ => Err(io::Error::last_os_error()),
-            }
-        });
-    if configured.is_err() {
+/// Attaches one loop device, and leaves [`NODE`] for it in `root`.
+fn configure(root: &OwnedFd, index: u32, backing: &Backing) -> io::Result<OwnedFd> {
+    let device = open_node(root, parse_number(&device_name(index)?)?)?;
+    if let Err(error) = backing.attach(&device) {
+        unlinkat(root, NODE, AtFlags::empty())?;
+        return Err(error);
+    }
+    Ok(device)
+}
+
+/// Opens a block device, by a new [`NODE`] in `root`: a container's `/dev` has no nodes for new
+/// devices. A failure leaves none.
+fn open_node(root: &OwnedFd, number: Dev) -> io::Result<OwnedFd> {
+    mknodat(root, NODE, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number)?;
+    let opened = openat(root, NODE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
+    if opened.is_err() {
         unlinkat(root, NODE, AtFlags::empty())?;
     }
-    configured
+    Ok(opened?)
 }
 
 /// Sends a request to [`LOOP_CONTROL`]. Returns the index of the device that it concerns.
 fn loop_control(control: &File, request: Ioctl, index: u32) -> rustix::io::Result<u32> {
     // SAFETY: these requests take a number, and access no memory.
     let result = unsafe { ioctl(control.as_raw_fd(), request, c_ulong::from(index)) };
-    u32::try_from(result).map_err(|_| Errno::from_raw_os_error(nix::errno::Errno::last_raw()))
+    u32::try_from(result).map_err(|_| last_errno())
 }
 
 /// The file whose presence says that a mount has created this loop device.
@@ -259,10 +348,9 @@ fn device_name(index: u32) -> io::Result<String> {
     Ok(fs::read_to_string(format!("/sys/block/loop{index}/dev"))?.trim_end().to_owned())
 }
 
-/// The device number of a loop device.
-fn number(index: u32) -> io::Result<Dev> {
-    let text = device_name(index)?;
-    let numbers = text.split_once(':');
+/// The device number `major:minor`.
+fn parse_number(name: &str) -> io::Result<Dev> {
+    let numbers = name.split_once(':');
     let number = numbers.and_then(|(major, minor)| major.parse().ok().zip(minor.parse().ok()));
     number.map(|(major, minor)| makedev(major, minor)).ok_or(io::ErrorKind::InvalidData.into())
 }

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * The file is reached through a private copy of the mount, which makes no umount(2) fail.
+//! * The file is reached through a private copy of the mount, which makes no umount(2) fail. Only
+//!   an unbindable mount, which cannot be copied, is used itself.
 //! * The calling thread has none of the process's descriptors, and a working directory of its own.
 #![expect(unsafe_code, reason = "open_by_handle_at(2) and others have no safe wrappers here")]
 
@@ -10,16 +11,21 @@ use super::self_wait::shed_descriptors;
 use crate::fuse::{CachedAttributes, Values};
 use crate::sync::locked;
 use crate::sys::mountinfo::mounts;
+use crate::sys::procfs::Process;
 use nix::libc;
+use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use rustix::fs::{AtFlags, CWD, OFlags, SeekFrom, Statx, StatxFlags, seek, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags, openat, seek, statx};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::process::{chdir, fchdir};
 use rustix::thread::{CapabilitySet, UnshareFlags, capabilities, unshare_unsafe};
+use std::collections::BTreeSet;
+use std::fs::read_link;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
@@ -41,7 +47,7 @@ struct FileHandle {
 /// A private copy of the mount, which is the working directory of the calling thread.
 #[derive(Debug)]
 pub(in crate::fuse) struct OwnMount {
-    _tree: OwnedFd,
+    tree: OwnedFd,
 }
 
 impl OwnMount {
@@ -82,7 +88,7 @@ impl OwnMount {
         let ours = table.iter().filter(|mount| mount.device == device);
         let visible = ours.filter(|mount| topmost(mount.path.as_path()) == Some(mount));
 
-        // A mount point may be unbindable, or a file, or below a directory that is covered.
+        // A mount point may be a file, or below a directory that is covered.
         let mut error = Errno::NOENT.into();
         for mount in visible {
             match OwnMount::enter_at(&mount.path, device) {
@@ -97,22 +103,23 @@ impl OwnMount {
     }
 
     fn enter_at(path: &Path, device: &str) -> io::Result<OwnMount> {
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE
-            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        let flags = OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_NO_AUTOMOUNT
             | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
-        let tree = open_tree(CWD, path, flags)?;
+        let tree = match open_tree(CWD, path, flags | OpenTreeFlags::OPEN_TREE_CLONE) {
+            Err(Errno::INVAL) => open_tree(CWD, path, flags)?,
+            copy => copy?,
+        };
 
         // A directory above the mount point may be covered.
-        let found = cached_attributes(&tree)?;
-        if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != device {
+        if !is_on(&cached_attributes(&tree)?, device) {
             return Err(Errno::XDEV.into());
         }
 
         // SAFETY: the table of descriptors is not among what is unshared.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;
         fchdir(&tree)?;
-        Ok(OwnMount { _tree: tree })
+        Ok(OwnMount { tree })
     }
 
     /// The `mtime` that the kernel has cached for a file.
@@ -134,6 +141,27 @@ impl OwnMount {
         let file = self.open(ino, OFlags::PATH)?;
         statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::SIZE)?;
         Ok(())
+    }
+
+    /// Looks these names up, from the root down. That moves each directory to where the kernel has
+    /// found it. Returns the last.
+    pub(in crate::fuse) fn look_up(&self, names: &[Box<[u8]>]) -> io::Result<Ino> {
+        let root = self.open(ROOT, OFlags::PATH)?;
+        let last = names.iter().try_fold(root, |dir, name| step(&dir, name))?;
+        Ok(Ino(cached_attributes(&last)?.stx_ino))
+    }
+
+    /// Looks up the path that the kernel has for a directory, as far as that exists.
+    pub(in crate::fuse) fn look_up_cached_path(&self, dir: Ino) -> io::Result<()> {
+        let path_of = |fd: &OwnedFd| read_link(format!("/proc/thread-self/fd/{}", fd.as_raw_fd()));
+        let path = path_of(&self.open(dir, OFlags::PATH)?)?;
+        let below = path.strip_prefix(path_of(&self.tree)?).map_err(|_| Errno::XDEV)?;
+
+        let mut names = below.iter().map(OsStrExt::as_bytes);
+        match names.try_fold(self.tree.try_clone()?, |dir, name| step(&dir, name)) {
+            Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Opens a file, for its write-back or a seek. That is no access, and uses no page.
@@ -173,6 +201,11 @@ impl Drop for OwnMount {
 pub(in crate::fuse) struct OwnFile(OwnedFd);
 
 impl OwnFile {
+    /// Closes it, and returns the error of that.
+    pub(in crate::fuse) fn close(self) -> io::Result<()> {
+        Ok(nix::unistd::close(self.0)?)
+    }
+
     /// Seeks to its end, which takes the inode's lock.
     pub(in crate::fuse) fn seek_end(&self) -> io::Result<u64> {
         Ok(seek(&self.0, SeekFrom::End(0))?)
@@ -189,6 +222,27 @@ impl OwnFile {
             _ => Err(io::Error::last_os_error()),
         }
     }
+}
+
+/// The directories of the file system `major:minor` in which processes work. Sends no request, but
+/// may drop the last reference to a mount.
+pub(in crate::fuse) fn working_directories(device: &str) -> BTreeSet<Ino> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+    let processes = Process::all(Path::new("/proc"));
+    processes
+        .filter_map(|(_, process)| statx(CWD, process.path("cwd"), flags, StatxFlags::INO).ok())
+        .filter(|dir| is_on(dir, device))
+        .map(|dir| Ino(dir.stx_ino))
+        .collect()
+}
+
+/// Looks one name up.
+fn step(dir: &OwnedFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
+    openat(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+}
+
+fn is_on(file: &Statx, device: &str) -> bool {
+    format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device
 }
 
 /// Attributes, without a request to the file system.

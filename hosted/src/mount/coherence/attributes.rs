@@ -52,6 +52,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+mod append_offsets;
 mod applied;
 mod file;
 mod grace;
@@ -289,6 +290,22 @@ impl Attributes {
             _ => {}
         }
         Ok(request)
+    }
+
+    /// Whether the flags of a write that has just arrived may contradict its descriptor.
+    pub(super) fn is_doubtful_write(&self, ino: Ino, offset: u64, details: Details) -> bool {
+        let files = &mut locked(&self.table).files;
+        files.get_mut(&ino).is_some_and(|file| file.is_doubtful_write(offset, details))
+    }
+
+    /// Whether it is known where the kernel may begin an append to a file that is being written.
+    pub(super) fn knows_append_offsets(&self, ino: Ino) -> bool {
+        self.with_file(ino, |file, _| file.append_offsets.is_complete())
+    }
+
+    /// Records the size that the kernel has for a file during a write, as far as it can be seen.
+    pub(super) fn complete_append_offsets(&self, ino: Ino, size: Option<u64>) {
+        self.with_file(ino, |file, _| file.append_offsets.complete(size));
     }
 
     /// Ends the wait of a GETATTR whose thread has been killed.

@@ -63,7 +63,7 @@ pub trait Kernel {
     /// 6.16).
     fn writes_back_copies(&self) -> bool;
 
-    /// Whether the mount has the privileges for the next three calls. Even so they fail if no mount
+    /// Whether the mount has the privileges for the next four calls. Even so they fail if no mount
     /// point leads to it.
     fn may_call_own_files(&self) -> bool;
 
@@ -81,6 +81,10 @@ pub trait Kernel {
     /// Seeks to the end of a file. That takes its inode lock, and sends a GETATTR under that lock
     /// if its attributes are invalid.
     async fn seek_end(&self, ino: Ino);
+
+    /// Opens and closes a file, which takes its inode lock and waits for all its write-backs.
+    /// Returns the result of the close, if the file could be opened.
+    async fn await_write_backs(&self, ino: Ino) -> Option<io::Result<()>>;
 
     /// Whether a thread is known to have exited.
     fn has_exited(&self, thread: u32) -> bool;

@@ -37,15 +37,17 @@ use crate::fuse::{Buffer, Caching};
 use crate::mount::continuity::{CrashState, Record};
 use byte_ranges::{overlap, without};
 use cached_inodes::CachedInodes;
+use late_copies::LateCopies;
 use lost_pages::LostPages;
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{
-    Handle, Op, OpError, OpenAccess, Reply, Request, RequestId, WriteAt,
+    Handle, Op, OpError, OpenAccess, Reply, Request, RequestId, WriteAt, WriteCondition,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::lock::Mode;
+use outrider_core::lock::client::epochs::Epoch;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
 use outrider_hal::Instant;
@@ -57,6 +59,7 @@ mod byte_ranges;
 mod cached_inodes;
 mod closed_files;
 mod drops;
+mod late_copies;
 mod lost_pages;
 mod policy;
 mod replies;
@@ -117,6 +120,8 @@ pub(super) struct Attempt {
     pub(super) ranges: Vec<Range<u64>>,
     /// They may have been modified through a mapping.
     pub(super) may_be_dirty: bool,
+    /// Their lock leaves afterwards.
+    pub(super) precedes_release: bool,
 }
 
 /// An invalidation in progress.
@@ -199,6 +204,7 @@ struct File {
     padding: Option<Range<u64>>,
     queue: Vec<Entry>,
     lost: LostPages,
+    copies: LateCopies,
 }
 
 impl File {
@@ -641,14 +647,16 @@ impl Pages {
 
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
-        let PageInvalidation { files, range, awaits_reads, is_due, is_undisturbed, .. } =
+        let PageInvalidation { files, range, then, awaits_reads, is_due, is_undisturbed, .. } =
             self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
 
         let may_be_dirty = self.cached.may_be_dirty(ino);
         let ranges = vec![range.clone()];
-        let mut attempt = Attempt { ino, ranges, may_be_dirty };
+        let precedes_release =
+            matches!(then, Some(Action::Invalidated(_) | Action::AllInvalidated));
+        let mut attempt = Attempt { ino, ranges, may_be_dirty, precedes_release };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
 
         *is_undisturbed &= file.queue.iter().all(|entry| entry.act == Act::Writes);
@@ -702,10 +710,29 @@ impl Pages {
         self.next_step(id)
     }
 
-    /// Whether this writes back a copy of pages that were already invalidated.
-    pub(super) fn is_late(&self, op: &Op) -> bool {
-        let Op::Write { ino, at: WriteAt::Mapped(_), .. } = op else { return false };
-        !self.cached.may_be_dirty(*ino)
+    /// The condition for a write-back, if it is of a copy of pages whose lock has left.
+    pub(super) fn condition_if_late(&self, op: &Op) -> Option<WriteCondition> {
+        let Op::Write { ino, at: WriteAt::Mapped(at), len, .. } = *op else { return None };
+        self.files.get(&ino)?.copies.condition(self.size, at, len)
+    }
+
+    /// The copies of an open file's pages. A file is not released while it has any.
+    fn copies(&mut self, ino: Ino) -> Option<&mut LateCopies> {
+        self.files.get_mut(&ino).map(|file| &mut file.copies)
+    }
+
+    /// Records the grant under which a request has read pages, if it has.
+    fn note_grant(&mut self, ino: Ino, id: RequestId, grant: Epoch) {
+        let File { queue, copies, .. } = self.file(ino);
+        if let Some(read) = queue.iter().find(|entry| entry.id == id && entry.act != Act::Writes) {
+            copies.on_read(read.range.clone(), grant);
+        }
+    }
+
+    /// Whether a write of this file has yet to reach the client.
+    fn holds_write(&self, ino: Ino) -> bool {
+        let mut queue = self.files.get(&ino).into_iter().flat_map(|file| &file.queue);
+        queue.any(|entry| entry.act == Act::Writes && entry.held.is_some())
     }
 
     pub(super) fn begin_write_back(&mut self, id: RequestId, ino: Ino) {
@@ -736,11 +763,12 @@ impl Pages {
         self.files.get(&ino).is_some_and(|file| file.lost.has_any(self.size, at, len))
     }
 
-    /// Whether stores through this handle may be among the file's lost pages.
-    pub(super) fn may_have_lost_stores(&self, ino: Ino, handle: Handle) -> bool {
-        let Some(file) = self.files.get(&ino) else { return false };
-        let has_lost_pages = file.lost.ranges().next().is_some();
-        has_lost_pages && file.handles.get(&handle).is_some_and(|access| may_store(*access))
+    /// Whether stores through this handle may be among the file's lost pages, or a barrier has
+    /// consumed the error that its close would get.
+    pub(super) fn may_have_lost_stores(&mut self, ino: Ino, handle: Handle) -> bool {
+        let Some(file) = self.files.get_mut(&ino) else { return false };
+        let can_store = file.handles.get(&handle).is_some_and(|access| may_store(*access));
+        can_store && (file.copies.take_error() || file.lost.ranges().next().is_some())
     }
 
     /// A writer has closed this file. Drops its pages if some differ from the volume.

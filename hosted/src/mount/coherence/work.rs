@@ -64,6 +64,8 @@ pub(super) enum Work {
     /// Another attempt, unless the current one finishes soon.
     RetryPages(InvalidationId),
     WatchLateWriteBack(RequestId, Ino),
+    /// The barrier for the copies of a file's pages.
+    AwaitCopies(Ino),
 }
 
 impl From<Work> for Action {
@@ -112,6 +114,7 @@ impl Coherence {
             Work::Seek(ino) => self.run_seek(kernel, ino).await,
             Work::InvalidatePages(id) => self.invalidate_pages(kernel, id, &perform).await,
             Work::RetryPages(id) => self.retry_pages(kernel, id, &perform).await,
+            Work::AwaitCopies(ino) => self.await_copies(kernel, ino).await,
             Work::WatchLateWriteBack(id, ino) => {
                 self.watch_late_write_back(kernel, id, ino, &perform).await;
             }

@@ -13,7 +13,7 @@
 use super::pending::{Pending, Signal};
 use super::{ClientHandle, Dispatcher};
 use crate::sync::locked;
-use crate::sys::procfs::Process;
+use crate::sys::calls::awaited_call;
 use nix::libc::F_OFD_SETLKW;
 use outrider_core::client::op::{OpError, RequestId};
 use outrider_core::file_locks::FileLock;
@@ -23,10 +23,6 @@ use std::time::Duration;
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Number and interval of polls for a thread that has sent its request but is not yet asleep.
-const POLLS_MAX: u32 = 1000;
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl<H: ClientHandle> Dispatcher<H> {
     /// Takes over a request that the leader has refused as a deadlock. Returns false if the caller
@@ -59,15 +55,7 @@ impl<H: ClientHandle> Dispatcher<H> {
 
 /// Whether a thread that waits in fcntl(2) has given the command `F_OFD_SETLKW`.
 fn waits_for_open_file_lock(thread: u32) -> bool {
-    let Some(thread) = Process::thread(thread) else { return false };
-    for _ in 0..POLLS_MAX {
-        let Ok(call) = thread.read("syscall") else { return false };
-        if !call.starts_with("running") {
-            // The number of the call and the descriptor come before the command.
-            let command = call.split_ascii_whitespace().nth(2);
-            return command == Some(&format!("{F_OFD_SETLKW:#x}"));
-        }
-        sleep(POLL_INTERVAL);
-    }
-    false
+    // The descriptor comes before the command.
+    let command = awaited_call(thread, Duration::MAX).map(|call| call.arguments[1]);
+    command == u64::try_from(F_OFD_SETLKW).ok()
 }

@@ -4,23 +4,30 @@
 //! [`Inbox`].
 
 use super::Dispatcher;
-use super::pending::{Pending, RequestKind};
+use super::pending::{Pending, RequestKind, Signal};
 use crate::fuse::Buffer;
 use crate::mount::client::ClientHandle;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::IoPool;
+use crate::platform::clock::BootClock;
+use crate::platform::wait::wait;
 use crate::sync::locked;
 use outrider_core::client::op::{OpError, Reply, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
+use outrider_hal::Clock;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Their ids are odd, and lie between those of access time updates and those of a rejoin.
 const FIRST_ID: u64 = 1 << 61 | 1;
+
+/// The interval at which a request that waits for a leader checks whether it is still wanted.
+const ABANDON_CHECK: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// Whether the thread owes the client a step; `None` outside of a [batch](Dispatcher::batch).
@@ -71,6 +78,47 @@ impl<H: ClientHandle> Dispatcher<H> {
         let id = next_id();
         self.submit_lock(id, pending, command, lock);
         id
+    }
+
+    /// Makes a request about a file lock for the sake of another request, and waits for its result.
+    /// Cancels it if that one's caller is killed.
+    pub(super) fn call_lock(
+        &self,
+        command: LockCommand,
+        lock: &FileLock,
+        for_request: Option<RequestId>,
+    ) -> Result<Reply, OpError> {
+        let inbox = Arc::new(Inbox::new().map_err(|_| OpError::NoMemory)?);
+        let id = self.lock_internal(&inbox, command, lock);
+        self.await_internal(&inbox, id, || for_request.is_some_and(|it| self.is_killed(it))).0
+    }
+
+    /// Whether nothing waits for a request any more.
+    pub(super) fn is_killed(&self, id: RequestId) -> bool {
+        locked(&self.pending).get(&id).is_none_or(|pending| pending.signal == Signal::Fatal)
+    }
+
+    /// Waits for the only request of an inbox, which moves no data. Cancels it once it
+    /// `is_abandoned`. Returns its result, and the bytes that come with that.
+    pub(super) fn await_internal(
+        &self,
+        inbox: &Inbox,
+        id: RequestId,
+        is_abandoned: impl Fn() -> bool,
+    ) -> (Result<Reply, OpError>, Vec<u8>) {
+        loop {
+            match inbox.take().pop() {
+                Some((_, Notice::Done(result, bytes))) => return (result, bytes),
+                Some((_, Notice::Transfer(_))) => unreachable!("the request moves no data"),
+                None if is_abandoned() => self.cancel(id),
+                None => {}
+            }
+            if inbox.may_sleep() {
+                let now = BootClock.now();
+                // Check again, whatever ended the wait.
+                let _ = wait(&inbox.waker, &[], now, Some(now.plus(ABANDON_CHECK)));
+            }
+        }
     }
 
     /// The inbox of a request, if it is an internal one.

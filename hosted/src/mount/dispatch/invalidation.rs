@@ -77,9 +77,15 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
             Action::Invalidated(invalidation) => {
                 self.drive_client(|client, now| client.invalidated(now, &invalidation));
+                if invalidation.pages.is_none() {
+                    self.expect_renames();
+                }
             }
             // This wakes the client's driver, which starts the rejoin.
-            Action::AllInvalidated => self.client.with(|client, _| client.caches_invalidated()),
+            Action::AllInvalidated => {
+                self.client.with(|client, _| client.caches_invalidated());
+                self.expect_renames();
+            }
             Action::SnapshotPagesDropped(number) => {
                 self.client.with(|client, _| client.snapshot_pages_dropped(number));
             }

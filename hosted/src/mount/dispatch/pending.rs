@@ -153,6 +153,8 @@ pub(super) enum RequestKind {
     Watch,
     /// A lookup, which may be revalidating a cached name.
     Lookup,
+    /// The open of a directory.
+    Opendir,
     /// An unlink, rmdir or rename.
     RemovesName,
     /// The kernel accepts a reply of at most this many bytes.
@@ -187,6 +189,7 @@ impl RequestKind {
                 RequestKind::Write { base, data, through: write_handle(op) }
             }
             Op::Lookup { .. } => RequestKind::Lookup,
+            Op::Opendir { .. } => RequestKind::Opendir,
             Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => RequestKind::RemovesName,
             _ => RequestKind::Plain,
         }

@@ -9,24 +9,13 @@
 //! * The test takes no lock, so it makes no program's lock fail.
 //! * It runs in `Dispatcher::pool`, so a reload waits for it.
 
-use super::pending::Signal;
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::coherence::Action;
-use crate::mount::inbox::{Inbox, Notice};
-use crate::platform::clock::BootClock;
-use crate::platform::wait::wait;
-use crate::sync::locked;
 use outrider_core::client::op::{OpError, Reply, Request, RequestId};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::{ClientId, Ino};
-use outrider_hal::Clock;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// The interval at which a test that waits for a leader checks whether its caller was killed.
-const SIGNAL_CHECK: Duration = Duration::from_millis(100);
 
 impl<H: ClientHandle> Dispatcher<H> {
     /// Submits such a request, or fails it if the file is locked. Does not block.
@@ -43,29 +32,14 @@ impl<H: ClientHandle> Dispatcher<H> {
         if self.client.with(|client, _| client.volume_status().read_only) {
             return Ok(());
         }
-        let inbox = Arc::new(Inbox::new().map_err(|_| OpError::NoMemory)?);
         let owner = Owner { client: ClientId(0), id: u64::MAX };
-        let tests = [Family::Fcntl, Family::Flock].map(|family| {
+        for family in [Family::Fcntl, Family::Flock] {
             let (file, kind) = (File { ino, family }, Kind::Exclusive);
             let lock = FileLock { file, owner, kind, span: Span::ALL, pid: 0, handle: 0 };
-            self.lock_internal(&inbox, LockCommand::Test, &lock)
-        });
-        let mut answers = inbox.take();
-        while answers.len() < tests.len() {
-            if locked(&self.pending).get(&id).is_none_or(|it| it.signal == Signal::Fatal) {
-                tests.into_iter().for_each(|test| self.cancel(test));
+            if let Reply::FileLock(Some(_)) = self.call_lock(LockCommand::Test, &lock, Some(id))? {
+                return Err(OpError::Busy);
             }
-            if inbox.may_sleep() {
-                let now = BootClock.now();
-                // Check again, whatever ended the wait.
-                let _ = wait(&inbox.waker, &[], now, Some(now.plus(SIGNAL_CHECK)));
-            }
-            answers.extend(inbox.take());
         }
-        answers.into_iter().try_for_each(|(_, answer)| match answer {
-            Notice::Done(Ok(Reply::FileLock(Some(_))), _) => Err(OpError::Busy),
-            Notice::Done(result, _) => result.map(drop),
-            Notice::Transfer(_) => unreachable!("a lock request moves no data"),
-        })
+        Ok(())
     }
 }

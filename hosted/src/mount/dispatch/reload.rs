@@ -76,6 +76,7 @@ impl Dispatcher<Handle<MountNode>> {
             // A restore derives these.
             interrupts: _,
             has_locked: _,
+            directories: _,
             // These start again in the next program.
             this: _,
             fails_offline: _,
@@ -137,6 +138,7 @@ impl Dispatcher<Handle<MountNode>> {
         self.coherence.set_crash_state(crash_state);
         let has_locks = self.client.with(|client, _| client.file_locks().next().is_some());
         self.has_locked.fetch_or(has_locks, Ordering::SeqCst);
+        self.restore_directories(&state.records);
         for record in &state.records {
             match *record {
                 Record::LockCall { id, thread, has_signal } => {

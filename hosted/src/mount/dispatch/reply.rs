@@ -164,6 +164,11 @@ impl<H: ClientHandle> Dispatcher<H> {
                     fault::report_repeated(IncidentKind::LostWrite, &[ino], message);
                 }
             }
+            if let (RequestKind::Opendir, Ok(Reply::Opened(handle)), Some(dir)) =
+                (&pending.kind, result, pending.subject)
+            {
+                self.note_opendir(handle, dir, pending.pid);
+            }
             let bytes =
                 op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let outcome = Outcome { result: &result, listing: bytes, ttl };

@@ -209,6 +209,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 | RequestKind::Lock
                 | RequestKind::Watch
                 | RequestKind::Lookup
+                | RequestKind::Opendir
                 | RequestKind::RemovesName
                 | RequestKind::Sized(_),
             )

@@ -196,7 +196,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         forms: &["wsync"],
         default: "",
         help: "The same, and also for attributes, extended attributes, truncation and \
-               fallocate(2), but not for writes. An NFS server needs this.",
+               fallocate(2), but not for writes. nfs-ganesha needs this.",
         effect: Effect::Flag(|it, _| it.sync_policy = SyncPolicy::Metadata),
     },
     MountOption {

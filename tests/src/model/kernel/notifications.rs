@@ -148,6 +148,10 @@ impl coherence::Kernel for Kernel {
         thread.exit();
     }
 
+    async fn await_write_backs(&self, _: Ino) -> Option<io::Result<()>> {
+        unreachable!("this kernel writes back no copies")
+    }
+
     fn writes_back_copies(&self) -> bool {
         false
     }

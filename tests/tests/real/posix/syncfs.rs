@@ -3,11 +3,12 @@
 //! Needs root and /dev/fuse. No test calls sync(2), which would reach other tests' mounts.
 
 use crate::namespace::Namespace;
-use crate::needs::{Need, skip};
-use crate::process::{Process, is_alone, is_linux_at_least, program, until};
+use crate::needs::Need;
+use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::fs::syncfs;
 use rustix::io::Errno;
+use rustix::process::Pid;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -33,15 +34,20 @@ fn mount_by(mut command: Command, volume: &Volume, options: &str) -> (Mount, Opt
     (mount, log.into_iter().find(|line| line.contains(WARNING)))
 }
 
-/// A mount that receives SYNCFS. `None` on an older kernel.
-fn mount_with_syncfs(volume: &Volume, options: &str) -> Option<Mount> {
-    let (mount, warning) = mount_by(Command::new(program()), volume, options);
-    if let Some(warning) = warning {
-        assert!(!is_linux_at_least([6, 18]), "{warning}");
-        skip("a kernel that sends SYNCFS");
-        return None;
+/// A mount that syncfs(2) waits for. It `uses_page` as before Linux 6.18, or what the kernel needs.
+fn mount_with_syncfs(volume: &Volume, options: &str, uses_page: bool) -> Mount {
+    let mut command = Command::new(program());
+    if uses_page {
+        command.env("OUTRIDER_TEST_NO_SYNCFS", "1");
     }
-    Some(mount)
+    let (mount, warning) = mount_by(command, volume, options);
+    assert_eq!(warning, None);
+    mount
+}
+
+/// The process that dirties a mount's sync page.
+fn page_writer(mount: &Mount) -> Option<Pid> {
+    mount.process.children_with("sync-page").pop()
 }
 
 /// The source and type of the mount at a path.
@@ -53,9 +59,23 @@ fn table_entry(at: &Path) -> Option<(String, String)> {
 
 #[test]
 fn files_survive_a_crash_after_syncfs() {
+    crash_after_syncfs(false, |_| ());
+}
+
+#[test]
+fn files_survive_a_crash_after_syncfs_by_the_page_and_a_reload() {
+    crash_after_syncfs(true, |mount| {
+        fs::write(mount.at.join("first"), "data").unwrap();
+        assert!(Command::new(program()).arg("reload").arg(&mount.at).status().unwrap().success());
+        syncfs(File::open(&mount.at).unwrap()).unwrap();
+    });
+}
+
+fn crash_after_syncfs(uses_page: bool, prepare: impl FnOnce(&Mount)) {
     let Some(volume) = volume_with_loop_devices() else { return };
     let mut server = volume.serve();
-    let Some(mount) = mount_with_syncfs(&volume, "nocache") else { return };
+    let mount = mount_with_syncfs(&volume, "nocache", uses_page);
+    prepare(&mount);
     let root = File::open(&mount.at).unwrap();
     (0..50).for_each(|name| fs::write(mount.at.join(name.to_string()), "data").unwrap());
     syncfs(&root).unwrap();
@@ -68,9 +88,18 @@ fn files_survive_a_crash_after_syncfs() {
 
 #[test]
 fn syncfs_without_a_server_times_out_and_keeps_the_changes() {
+    syncfs_without_a_server(false);
+}
+
+#[test]
+fn syncfs_by_the_page_times_out_too() {
+    syncfs_without_a_server(true);
+}
+
+fn syncfs_without_a_server(uses_page: bool) {
     let Some(volume) = volume_with_loop_devices() else { return };
     let mut server = volume.serve();
-    let Some(mut mount) = mount_with_syncfs(&volume, "nojournal,sync_timeout=1") else { return };
+    let mut mount = mount_with_syncfs(&volume, "nojournal,sync_timeout=1", uses_page);
     let file = File::create(mount.at.join("file")).unwrap();
     file.sync_all().unwrap();
     server.stop();
@@ -83,6 +112,23 @@ fn syncfs_without_a_server_times_out_and_keeps_the_changes() {
     assert_eq!(file.metadata().unwrap().len(), 7);
     drop(file);
     mount.stop();
+    server.stop();
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn writer_of_a_dirty_page_ends_with_its_mount() {
+    let Some(volume) = volume_with_loop_devices() else { return };
+    let mut server = volume.serve();
+    for end in [Mount::stop, Mount::kill] {
+        let mount = mount_with_syncfs(&volume, "nowatchdog", true);
+        fs::write(mount.at.join("file"), "data").unwrap();
+        let status = format!("/proc/{}/status", page_writer(&mount).unwrap());
+        end(mount);
+
+        let is_alive = || fs::read_to_string(&status).is_ok_and(|it| !it.contains("zombie"));
+        until("the writer has exited", || (!is_alive()).then_some(()));
+    }
     server.stop();
 }
 

@@ -118,7 +118,7 @@ pub(crate) fn reply_ttl(
         (_, Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr))) => {
             engine.locks.epochs(attr.ino)
         }
-        (Op::Open { ino, .. }, Ok(_)) => engine.locks.epochs(*ino),
+        (Op::Open { ino, .. } | Op::ReadPages { ino, .. }, Ok(_)) => engine.locks.epochs(*ino),
         _ => None,
     };
     let grant = epochs.map(|epochs| epochs.since).unwrap_or_default();

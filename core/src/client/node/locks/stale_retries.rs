@@ -10,6 +10,9 @@
 //!   name-changing calls has ended. Its path walk, which holds no directory lock yet, waits for the
 //!   invalidation to end. Otherwise it could take the directory lock between two dentries. A wait
 //!   for an announcement of quotas counts as one for a lock.
+//! * A call that Linux does not [repeat](Request::is_repeatable) never fails for that reason. It
+//!   may still use a lock whose dentries are being invalidated. If it needs another, the
+//!   invalidation waits for the TTL.
 
 use crate::client::node::engine::Engine;
 use crate::client::node::slots::{Body, Park, Stage};
@@ -75,7 +78,7 @@ impl StaleRetries {
         if changes_names || matches!(request.op, Op::Open { .. }) {
             self.0.retain(|retry| retry.pid != pid);
         }
-        if changes_names && pid != 0 && *result == Err(OpError::Stale) {
+        if changes_names && pid != 0 && request.is_repeatable() && *result == Err(OpError::Stale) {
             self.expect_retry(now, pid);
         }
     }
@@ -111,7 +114,7 @@ impl StaleRetries {
     pub(crate) fn delay_retry(&mut self, at: usize, engine: &mut Engine<'_>) {
         let Body { request, task, .. } = engine.slots.body(at);
         let pid = request.caller.pid;
-        if pid != 0 && !self.has(pid) && !self.0.is_full() {
+        if pid != 0 && request.is_repeatable() && !self.has(pid) && !self.0.is_full() {
             task.mark_first_attempt();
         }
         let walks = matches!(request.op, Op::Getattr { .. } | Op::Lookup { .. });
@@ -141,6 +144,7 @@ impl StaleRetries {
 
     fn blocks_invalidation(&self, now: Instant, body: &Body<'_>, engine: &Engine<'_>) -> bool {
         body.deletes.is_none()
+            && body.request.is_repeatable()
             && is_invalidating(&engine.locks, now, &body.request.op.changed_dirs())
             && body.task.abort_result(&body.request.op, false) == Some(Err(OpError::Interrupted))
             // Threads that the platform cannot identify share pid 0, so one of them could be

@@ -19,12 +19,13 @@
 //! * A resize waits for no sync, and a truncation for no page: the kernel holds write-back during
 //!   it.
 
+use super::append_offsets::AppendOffsets;
 use super::applied::{Applied, Effect, Unapplied};
 use super::grace::{Grace, Padding};
 use super::request::{Call, Kind, Writing};
 use super::target::{Change, Ended, Outcome, Refresh, Sync};
 use super::{Answer, Tick};
-use crate::fuse::{Buffer, OwnCall, Values};
+use crate::fuse::{Buffer, Details, OwnCall, Values};
 use crate::mount::coherence::Kernel;
 use crate::mount::coherence::metadata::proves_applied;
 use crate::mount::coherence::pages::PageSize;
@@ -65,6 +66,7 @@ pub(super) struct File {
     /// The requests that keep this record.
     pub(super) requests: usize,
     pub(super) applied: Applied,
+    pub(super) append_offsets: AppendOffsets,
     pub(super) changes: BTreeMap<RequestId, Change>,
     pub(super) padding: Padding,
     /// The result of a request that arrived before this may be older than what the kernel has.
@@ -90,6 +92,7 @@ impl File {
             paged: BTreeMap::new(),
             requests: 0,
             applied: Applied::new(known),
+            append_offsets: AppendOffsets::new(known.map(|values| values.size)),
             changes: BTreeMap::new(),
             padding: Padding::default(),
             newest_sent: tick,
@@ -139,6 +142,18 @@ impl File {
         self.changes.insert(call.id, change);
     }
 
+    /// Whether the flags of a write that has just arrived may contradict its descriptor.
+    pub(super) fn is_doubtful_write(&mut self, offset: u64, details: Details) -> bool {
+        let is_doubtful = self.append_offsets.is_doubtful(offset, details.append_at.is_some());
+
+        // A write with O_DIRECT may be asynchronous, and no longer have the inode lock.
+        let is_settled = self.refresh.is_none() && !self.applied.is_being_emptied();
+        if let Some(values) = self.applied.expected().filter(|_| is_settled && !details.is_direct) {
+            self.append_offsets.narrow(values.size);
+        }
+        is_doubtful
+    }
+
     pub(super) fn set_paused(&mut self, id: RequestId, is_paused: bool) {
         self.changes.entry(id).and_modify(|change| change.is_paused = is_paused);
     }
@@ -165,6 +180,12 @@ impl File {
             effect == Effect::Empty && (call.arrived < self.changed || !self.changes.is_empty());
         let is_copy = matches!(call.kind, Kind::Write { how: Writing::Copy, .. });
         self.applied.add(call.thread, effect, is_copy);
+        match effect {
+            Effect::Set(values) => self.append_offsets.add(values.size),
+            Effect::Empty => self.append_offsets.add(0),
+            // That depends on the count of the write.
+            Effect::Raise(_) => {}
+        }
         if is_overtaken {
             self.applied.add_doubtful(0);
         }
@@ -182,6 +203,7 @@ impl File {
     /// Records that the kernel may or may not take this size.
     fn apply_doubtful(&mut self, size: u64) {
         self.applied.add_doubtful(size);
+        self.append_offsets.add(size);
         if let Some(sync) = &mut self.sync {
             sync.disturb();
         }
@@ -523,6 +545,8 @@ impl File {
         self.apply(tick, call, Effect::Raise(end));
         if count == 0 {
             self.apply_doubtful(end);
+        } else {
+            self.append_offsets.raise(end);
         }
         Verdict::Send
     }

@@ -74,8 +74,8 @@ impl Kind {
             _ if details.is_ioctl || details.is_internal => Kind::None,
 
             Op::Getattr { ino } => match (details.own_call, details.file) {
-                // The open before the seek checks the permissions.
-                (Some(OwnCall::Seek), None) => Kind::Lookup,
+                // The open before a seek or a flush checks the permissions.
+                (Some(OwnCall::Seek), None) | (Some(OwnCall::Flush), _) => Kind::Lookup,
                 (Some(own), _) => Kind::Own(ino, own),
                 (None, handle) => Kind::Getattr { handle },
             },

@@ -101,6 +101,7 @@ impl File {
             target.was_pushed = true;
             refresh.pushed = Some(target.attr.size);
             self.applied.add_doubtful(target.attr.size);
+            self.append_offsets.add(target.attr.size);
             self.newest_sent = tick;
             self.pushed = tick;
             if let Some(ended) = &mut self.last_sync {

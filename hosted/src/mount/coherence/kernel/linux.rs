@@ -143,6 +143,10 @@ impl Kernel for Linux {
         self.replies.seek_end(ino);
     }
 
+    async fn await_write_backs(&self, ino: Ino) -> Option<io::Result<()>> {
+        self.replies.await_write_backs(ino)
+    }
+
     fn writes_back_copies(&self) -> bool {
         self.replies.writes_back_copies()
     }

@@ -95,11 +95,25 @@ impl Coherence {
                 }
             }
 
-            if attempt.may_be_dirty && kernel.writes_back_copies() {
+            let may_have_copies = attempt.may_be_dirty && kernel.writes_back_copies();
+            let may_have_late_copies = may_have_copies && attempt.precedes_release;
+            if may_have_copies {
                 self.await_write_backs(kernel, ino).await;
             }
+            if may_have_late_copies {
+                self.pass_barrier(kernel, (id, ino), perform).await;
+            }
 
-            let next = locked(&self.pages).finish_attempt(id, ino);
+            let next = {
+                let mut pages = locked(&self.pages);
+                if may_have_late_copies
+                    && pages.is_at(id, ino)
+                    && let Some(copies) = pages.copies(ino)
+                {
+                    copies.on_released();
+                }
+                pages.finish_attempt(id, ino)
+            };
             match next {
                 // This task goes on with the next file itself.
                 Some(Action::Run(_)) => {}
@@ -110,7 +124,7 @@ impl Coherence {
     }
 
     /// Waits for the write-backs that the kernel started before it dropped a file's pages. One that
-    /// it still holds back is missed, which is why the mount warns about such kernels.
+    /// it still holds back is missed: see [`late_copies`](super::late_copies).
     async fn await_write_backs(&self, kernel: &impl Kernel, ino: Ino) {
         for _ in 0..WRITE_BACK_ROUNDS {
             kernel.drain_requests().await;

@@ -38,6 +38,7 @@ impl Coherence {
             }
             (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
                 let mut pages = locked(&self.pages);
+                pages.note_grant(ino, id, outcome.ttl.grant);
                 pages.count_read(|| kernel.now(), ino, id, *bytes);
                 actions.extend(pages.dequeue(ino, id, Some(*bytes)));
             }

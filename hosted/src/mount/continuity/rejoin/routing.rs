@@ -130,9 +130,10 @@ impl<'m> Rejoin<'m> {
         let Some(file) = self.handles.find(handle, lock.file.ino, u32::MAX) else {
             return self.answer(id, Call::Lock(want, lock), Err(OpError::BadHandle));
         };
-        // The file of an internal request ends with this process, so the crash state omits it.
+        // The file of an internal request ends with this process, so the crash state omits it. But
+        // a directory is a program's.
         if !file.has_locked
-            && !is_internal(id)
+            && (!is_internal(id) || Usage::of(handle) == Usage::List)
             && matches!(want, LockCommand::Try | LockCommand::Wait)
         {
             self.handles.update(handle, |file| file.has_locked = true);

@@ -8,10 +8,12 @@ use crate::check::Violation;
 use crate::model::name;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::Fault;
+use crate::sim::platform::Platform;
 use outrider_core::client::fs::{ROOT, SyncPolicy};
 use outrider_core::client::op::{Op, RenameMode, SetAttr};
 
-/// The power fails just after each kind of change, with a journal and without.
+/// The power fails just after each kind of change, with a journal and without. A mount has the
+/// policy, or the change is that of an NFS server.
 pub const THEN_POWER_LOSS: Script =
     Script { name: "a mount with dirsync loses power", run: then_power_loss };
 
@@ -44,16 +46,21 @@ const CHANGES: [(SyncPolicy, Change); 4] = [
 fn then_power_loss() -> Result<(), Violation> {
     for has_journal in [true, false] {
         for (policy, change) in CHANGES {
-            let plan = pair(15).certain_faults(&[Fault::DiskLost]).each_mount(|it| {
-                it.sync_policy = policy;
-                if !has_journal {
-                    it.limits.journal_blocks = 0;
-                }
-            });
-            let mut stage = plan.start()?;
-            let file = stage.sync("old")?;
-            change(&mut stage, file)?;
-            lose_power_and_audit(&mut stage)?;
+            for by_nfs_server in [false, true] {
+                let plan = pair(15).certain_faults(&[Fault::DiskLost]).each_mount(|it| {
+                    it.sync_policy = if by_nfs_server { SyncPolicy::None } else { policy };
+                    if !has_journal {
+                        it.limits.journal_blocks = 0;
+                    }
+                });
+                let mut stage = plan.start()?;
+                let file = stage.sync("old")?;
+                stage.world.with(WRITER, |it: &mut Platform, _| {
+                    it.plain_caller.is_nfs_server = by_nfs_server;
+                });
+                change(&mut stage, file)?;
+                lose_power_and_audit(&mut stage)?;
+            }
         }
     }
     Ok(())

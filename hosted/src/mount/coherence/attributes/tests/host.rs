@@ -129,6 +129,10 @@ impl Kernel for Host {
 
     async fn write_back(&self, _: Ino) {}
 
+    async fn await_write_backs(&self, _: Ino) -> Option<io::Result<()>> {
+        unreachable!("this kernel writes back no copies")
+    }
+
     fn writes_back_copies(&self) -> bool {
         false
     }
