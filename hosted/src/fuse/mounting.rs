@@ -15,6 +15,7 @@ use super::sync_page::{self, SyncPage};
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
 use crate::sys::saved;
+use outrider_api::command;
 use rustix::cmsg_space;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
@@ -180,8 +181,8 @@ pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
         Ok(_) => Err(io::ErrorKind::NotADirectory.into()),
         Err(Errno::NOTCONN) => {
             let stale = format!(
-                "a mount whose process has died is still here; `umount -l {}` removes it",
-                path.display()
+                "a mount whose process has died is still here; `{detach}` removes it",
+                detach = command!("umount -l {}", path)
             );
             Err(io::Error::new(io::ErrorKind::NotConnected, stale))
         }

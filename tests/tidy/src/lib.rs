@@ -23,6 +23,7 @@
 //!
 //! The rules match words and know no types, so they catch accidents only.
 
+mod commands;
 mod cycles;
 mod error_logs;
 pub mod message_kinds;
@@ -356,6 +357,11 @@ impl File<'_> {
             }
             if in_core && index < lines {
                 self.check_core_line(index + 1, line);
+            }
+        }
+        if self.path.starts_with("hosted/") {
+            for line in commands::unquoted(text).into_iter().filter(|line| *line <= lines) {
+                self.find(line, "a value in a command must be quoted; use outrider_api::command!");
             }
         }
         if self.member() == "core" && self.path.starts_with("core/src/") {

@@ -2,6 +2,7 @@
 
 use super::status::Status;
 use crate::failure::Failure;
+use outrider_api::command;
 use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Mount;
@@ -128,9 +129,10 @@ pub(super) fn last_use(at: &Path, device: &str) -> String {
 /// The warning for a mount that sync(2) and syncfs(2) do not reach.
 pub(super) fn without_syncfs(at: &Path, why: &std::io::Error) -> String {
     format!(
-        "sync, sync -f and syncfs do not wait for {0} ({why}); fsync does, and so does `sync {0}`, \
+        "sync, sync -f and syncfs do not wait for {0} ({why}); fsync does, and so does `{sync}`, \
          which makes all changes of the mount durable",
-        at.display()
+        at.display(),
+        sync = command!("sync {}", at)
     )
 }
 

@@ -230,3 +230,13 @@ fn errors_are_logged_only_with_a_condition() {
     assert_clean("hosted/src/cli/a.rs", "fn f() { log::command_error(\"usage\") }");
     assert_clean("hosted/src/a.rs", "compile_error!(\"Linux\");");
 }
+
+#[test]
+fn value_in_a_printed_command_must_be_quoted() {
+    for message in ["run `umount -l {at}`", "run outrider quota \\\n set '{}' now"] {
+        let code = format!("fn f() {{ format!(\"{message}\") }}");
+        assert_found("hosted/src/a.rs", &code, "must be quoted");
+    }
+    assert_clean("hosted/src/a.rs", "fn f() { command!(\"umount -l {}\", at) }");
+    assert_clean("hosted/src/a.rs", "fn f() { format!(\"umount returns after {} s\") }");
+}
