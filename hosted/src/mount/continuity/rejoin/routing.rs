@@ -17,8 +17,8 @@ use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
-    Answer, Caller, Handle, Op, OpError, OpenAccess, OpenHow, Reply, ReplyTtl, Request, RequestId,
-    Resume, WriteAt,
+    Answer, Caller, Handle, Op, OpError, OpenAccess, OpenHow, Question, Reply, ReplyTtl, Request,
+    RequestId, Resume, Verdict, WriteAt,
 };
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
@@ -473,7 +473,9 @@ impl<'m> Rejoin<'m> {
         op: Op,
     ) -> Option<RequestId> {
         let id = RequestId(OWN_IDS + 2 * self.own_requests);
-        let caller = Caller::checked(user, 0, 0);
+        let mut caller = Caller::checked(user, 0, 0);
+        // The file may be in a private snapshot, and there is no thread to ask about.
+        caller.verdicts.record(Question::Administrator, Verdict::Yes);
         mount.submit(now, id, Request { caller, now: Time::default(), op, buffer: None }).ok()?;
         self.own_requests += 1;
         Some(id)
