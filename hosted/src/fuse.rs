@@ -100,7 +100,6 @@ mod notify;
 mod reader_token;
 mod spinning;
 mod stranded;
-mod sync_page;
 mod trim;
 mod wire;
 
@@ -114,8 +113,8 @@ pub use credentials::verdict;
 pub use decode::Caching;
 pub(crate) use decode::errno;
 pub use device::{
-    CachedAttributes, Delivery, Details, Mount, OwnCall, PendingReply, Replies, SuperblockHandler,
-    Values, wall_clock,
+    CachedAttributes, Delivery, Details, FORWARDS_SYNC, Mount, OwnCall, PendingReply, Replies,
+    SuperblockHandler, Values, keep_sync_page, wall_clock,
 };
 pub use encode::Numbering;
 pub use mounting::{
@@ -124,7 +123,6 @@ pub use mounting::{
 pub use notify::{Notified, Notifier};
 pub use reader_token::holds_reader_token;
 pub use stranded::abort_if_stranded;
-pub use sync_page::{FORWARDS_SYNC, keep_sync_page};
 
 /// The receiver of decoded requests. No method may block.
 pub trait Filesystem: Send + Sync + 'static {

@@ -92,12 +92,12 @@ pub fn is_dying(pid: u32) -> bool {
 const FTRUNCATE: [i64; 3] = [SYS_ftruncate, 93, 194];
 
 /// How long to wait for a thread that has sent its request but is not yet asleep.
-const PATIENCE: Duration = Duration::from_millis(2);
+const SLEEP_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Whether a thread that waits for a reply is in ftruncate(2). False if it cannot be observed.
 #[must_use]
 pub fn is_truncating(pid: u32) -> bool {
-    awaited_call(pid, PATIENCE).is_some_and(|call| FTRUNCATE.contains(&call.number))
+    awaited_call(pid, SLEEP_TIMEOUT).is_some_and(|call| FTRUNCATE.contains(&call.number))
 }
 
 #[cfg(test)]

@@ -18,9 +18,8 @@ use super::copy::CopyTargets;
 use super::decode::{self, Caching, ReplyFormat};
 use super::encode;
 use super::mount_table_flag::TableFlag;
-use super::mounting::{self, Attached, Detach, MountPoint, Options, Staging};
+use super::mounting::{self, Detach, MountPoint, Options, Staging};
 use super::reader_token::ReaderToken;
-use super::sync_page::SyncPage;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
 use crate::sync::locked;
@@ -39,6 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use superblock::Superblock;
+use sync_page::SyncPage;
 use write_back::WriteBacks;
 use zerocopy::IntoBytes;
 
@@ -50,13 +50,14 @@ mod reader;
 mod reader_pause;
 mod reload;
 mod superblock;
+mod sync_page;
 mod write_back;
 
-pub(super) use clone::clone_channel;
 pub use details::Details;
 pub use own_calls::{CachedAttributes, OwnCall, Values};
 pub use reader::wall_clock;
 pub use superblock::{PendingReply, SuperblockHandler};
+pub use sync_page::{FORWARDS_SYNC, keep_sync_page};
 
 /// Number of reader threads. One reads at a time.
 const READERS: usize = 4;
@@ -340,7 +341,11 @@ impl Mount {
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
         let relatime = Relatime::new(options)?;
-        let mut mount = Mount::assemble(mounting::attach(at, options)?, options, relatime)?;
+        let (sync_page, page_file) = SyncPage::if_needed(options).unzip();
+        let (fd, point) = mounting::attach(at, options, page_file)?;
+        let sync_page = sync_page.filter(|_| point.fallback_reason().is_none());
+        let mut mount = Mount::assemble(fd, point, sync_page, options, relatime)?;
+
         let locks = if options.file_locks { LOCKS } else { 0 };
         let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
@@ -363,7 +368,9 @@ impl Mount {
 
     /// A mount without readers. If that fails, it is unmounted.
     fn assemble(
-        Attached { fd, point, sync_page }: Attached,
+        fd: OwnedFd,
+        point: MountPoint,
+        sync_page: Option<Arc<SyncPage>>,
         options: &Options,
         relatime: Option<Relatime>,
     ) -> io::Result<Mount> {

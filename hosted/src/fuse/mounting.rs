@@ -11,7 +11,6 @@
 
 use super::Caching;
 use super::encode::Numbering;
-use super::sync_page::{self, SyncPage};
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
 use crate::sys::saved;
@@ -32,7 +31,6 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 
 mod fuseblk;
 mod own_file;
@@ -151,7 +149,7 @@ pub(super) struct MountPoint {
     id: Option<u32>,
     by_helper: bool,
     is_fuseblk: bool,
-    /// The reason why the mount is not `fuseblk` or has no sync page, if it should.
+    /// The reason why the mount is not `fuseblk`, if that was preferred.
     fallback_reason: Option<String>,
     /// The connection's `abort` file. Opened at mount, because connection numbers are reused.
     abort: Option<File>,
@@ -214,29 +212,16 @@ pub fn remove_dead_mount(at: &Path, source: &str) -> bool {
     is_dead(at) && stale().is_some_and(|point| point.detach(None, Detach::Lazily).is_ok())
 }
 
-/// A mounted file system whose requests are not read yet.
-#[derive(Debug)]
-pub(super) struct Attached {
-    /// Its connection.
-    pub(super) fd: OwnedFd,
-    pub(super) point: MountPoint,
-    pub(super) sync_page: Option<Arc<SyncPage>>,
-}
-
-/// Mounts at an existing directory.
-pub(super) fn attach(at: &Path, options: &Options) -> io::Result<Attached> {
+/// Mounts at an existing directory. Returns the connection, whose requests are not read yet. A loop
+/// device is backed by the root of the mount `page_file`, if there is one.
+pub(super) fn attach(
+    at: &Path,
+    options: &Options,
+    page_file: Option<OwnedFd>,
+) -> io::Result<(OwnedFd, MountPoint)> {
     let path = mount_point(at)?;
 
     let mut fallback_reason = None;
-    let mut page = None;
-    if options.fuseblk != Fuseblk::Never && !options.read_only && sync_page::is_needed() {
-        match SyncPage::new() {
-            Ok(new) => page = Some(new),
-            Err(error) => fallback_reason = Some(format!("it has no sync page: {error}")),
-        }
-    }
-    let (sync_page, page_file) = page.unzip();
-
     let block = match options.fuseblk {
         Fuseblk::Never => None,
         Fuseblk::Preferred | Fuseblk::Required => match attach_fuseblk(&path, options, page_file) {
@@ -268,14 +253,9 @@ pub(super) fn attach(at: &Path, options: &Options) -> io::Result<Attached> {
     let number = device_at(&path)?.ok_or(Errno::NOENT)?;
     let point = MountPoint::new(path, number, by_helper);
     let (abort, is_fuseblk) = (open_abort_file(point.number()), pin.is_some());
-    Ok(Attached {
-        fd: device,
-        point: MountPoint { is_fuseblk, fallback_reason, abort, _pin: pin, ..point },
-        sync_page: sync_page.filter(|_| is_fuseblk),
-    })
+    Ok((device, MountPoint { is_fuseblk, fallback_reason, abort, _pin: pin, ..point }))
 }
 
-/// Mounts on a loop device, which is backed by the root of `page_file` if there is one.
 fn attach_fuseblk(
     path: &Path,
     options: &Options,

@@ -305,6 +305,11 @@ impl Coherence {
         self.attributes.knows_append_offsets(ino)
     }
 
+    /// Records that a write of this file has the inode lock, so no append has begun beside it.
+    pub fn narrow_append_offsets(&self, ino: Ino) {
+        self.attributes.narrow_append_offsets(ino);
+    }
+
     /// Records the size that the kernel has for a file during a write, as far as it can be seen.
     pub fn complete_append_offsets(&self, ino: Ino, size: Option<u64>) {
         self.attributes.complete_append_offsets(ino, size);

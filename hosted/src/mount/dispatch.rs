@@ -314,8 +314,8 @@ impl<H: ClientHandle> Dispatcher<H> {
                         self.repeat(id);
                         freed = true;
                     }
-                    Answer::Done { result: Err(OpError::NotAtEnd), .. } => {
-                        self.place_by_flags(id);
+                    Answer::Done { result: Err(OpError::NotAtEnd), ttl, .. } => {
+                        self.place_by_flags(id, ttl.file_state.map_or(0, |file| file.size));
                         freed = true;
                     }
                     Answer::Done { result: Err(error), buffer, ttl } => {

@@ -97,9 +97,9 @@ impl SystemCall {
 }
 
 /// The call of a thread that has sent a request, once it sleeps. `None` if it cannot be observed,
-/// goes on without the reply, or does not sleep within this `patience`.
+/// goes on without the reply, or does not sleep within this `timeout`.
 #[must_use]
-pub fn awaited_call(thread: u32, patience: Duration) -> Option<SystemCall> {
+pub fn awaited_call(thread: u32, timeout: Duration) -> Option<SystemCall> {
     let process = Process::thread(thread)?;
     let began = Instant::now();
     let mut first_run_time = None;
@@ -115,7 +115,7 @@ pub fn awaited_call(thread: u32, patience: Duration) -> Option<SystemCall> {
             Some(time) => time.saturating_sub(*first_run_time.get_or_insert(time)) < RUN_TIME_MAX,
             None => first_run_time.is_some() || began.elapsed() < BLIND_WAIT_MAX,
         };
-        if !may_sleep_yet || began.elapsed() >= patience {
+        if !may_sleep_yet || began.elapsed() >= timeout {
             return None;
         }
         std::thread::sleep(pause);

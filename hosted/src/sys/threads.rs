@@ -46,7 +46,7 @@ pub fn run_time(thread: u32) -> Option<Duration> {
     Some(Duration::from_nanos(nanos))
 }
 
-/// Calls `work`. Returns its result, and the processor time that the calling thread has spent on it.
+/// Calls `work`. Returns its result, and the processor time that this thread has spent on it.
 pub fn processor_time<R>(work: impl FnOnce() -> R) -> (R, Duration) {
     let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let before = used();

@@ -12,7 +12,7 @@ use std::io;
 const FUSE_DEV_IOC_CLONE: Opcode = opcode::read::<u32>(229, 0);
 
 /// Opens `/dev/fuse` again, for the same connection.
-pub(in crate::fuse) fn clone_channel(connection: &OwnedFd) -> io::Result<OwnedFd> {
+pub(super) fn clone_channel(connection: &OwnedFd) -> io::Result<OwnedFd> {
     let channel = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let number = connection.as_raw_fd().cast_unsigned();
     // SAFETY: despite its direction bits, this request only reads a `u32` from its argument.

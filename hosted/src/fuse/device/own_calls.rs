@@ -20,8 +20,10 @@ use crate::sys::threads::processor_time;
 use outrider_core::client::op::Attr;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::sync_channel;
@@ -130,6 +132,11 @@ impl Replies {
         })
     }
 
+    /// Asks for a file's attributes as any program would, so that the kernel has them afterwards.
+    pub fn stat(&self, ino: Ino) {
+        self.visit(move |_, mount| mount.refresh_attributes(ino));
+    }
+
     /// Opens a file, and seeks to its end.
     pub fn seek_end(&self, ino: Ino) {
         self.visit(move |device, mount| {
@@ -150,7 +157,7 @@ impl Replies {
         })
     }
 
-    /// Makes the kernel look these names up, from the root down. Returns whether they lead to `dir`.
+    /// Makes the kernel look these names up, from the root down. Returns whether that finds `dir`.
     #[must_use]
     pub fn look_up(&self, names: Vec<Box<[u8]>>, dir: Ino) -> bool {
         self.visit(move |_, mount| mount.look_up(&names)) == Some(dir)
@@ -210,7 +217,12 @@ fn isolate_thread() {
     thread_local! {
         static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
     }
-    if !IS_ISOLATED.replace(true) {
-        shed_descriptors();
+
+    // The thread lasts. Its copy of a pipe would outlive the daemon's detaching from that.
+    if !IS_ISOLATED.replace(true)
+        && shed_descriptors()
+        && let Ok(null) = File::options().read(true).write(true).open("/dev/null")
+    {
+        let _ = dup2_stdin(&null).and(dup2_stdout(&null)).and(dup2_stderr(&null));
     }
 }

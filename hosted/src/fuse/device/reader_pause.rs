@@ -19,7 +19,7 @@ pub(super) struct ReaderPause {
 }
 
 /// Counts as work until it is dropped.
-pub(in crate::fuse) struct Busy<'g>(&'g ReaderPause);
+pub(super) struct Busy<'g>(&'g ReaderPause);
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {

@@ -8,12 +8,12 @@
 //! * A request that is sent again may have been executed. It is refused if it changes anything.
 
 use super::clone::clone_channel;
+use super::sync_page::SyncPage;
 use super::{Mount, Replies};
 use crate::fuse::Filesystem;
 use crate::fuse::atime::Relatime;
 use crate::fuse::decode::{Caching, ReplyFormat};
-use crate::fuse::mounting::{Attached, MountPoint, Options};
-use crate::fuse::sync_page::SyncPage;
+use crate::fuse::mounting::{MountPoint, Options};
 use crate::fuse::wire::init;
 use crate::sys::bundle::Fd;
 use crate::sys::saved;
@@ -108,7 +108,7 @@ impl Mount {
         let relatime = Relatime::new(options)?;
         let point = MountPoint::restore(saved.point)?;
         let sync_page = SyncPage::restore(saved.page)?;
-        let mut mount = Mount::assemble(Attached { fd, point, sync_page }, options, relatime)?;
+        let mut mount = Mount::assemble(fd, point, sync_page, options, relatime)?;
         mount.anchor = anchor;
         let device = &mount.device;
         device.writes_back_copies.store(saved.writes_back_copies, SeqCst);

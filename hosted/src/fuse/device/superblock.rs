@@ -3,11 +3,11 @@
 //! The kernel holds the superblock's `s_umount` lock while it waits for either reply, and sync(2)
 //! needs that lock for every mount. A handler must therefore reply within a bounded time.
 //!
-//! A write of the [sync page](crate::fuse::sync_page) reaches the handler as a SYNCFS.
+//! A write of the [sync page](super::sync_page) reaches the handler as a SYNCFS.
 
 use super::reader_pause::Busy;
+use super::sync_page::hides_syncfs;
 use super::{Device, Replies};
-use crate::fuse::sync_page::hides_syncfs;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{Sender, channel};
@@ -110,19 +110,19 @@ impl Device {
     }
 
     /// Syncs the mount for a write of its sync page, and waits for the result.
-    pub(in crate::fuse) fn sync_for_page(self: &Arc<Self>) -> Result<(), Errno> {
+    pub(super) fn sync_for_page(self: &Arc<Self>) -> Result<(), Errno> {
         let (sender, result) = channel();
         self.begin_sync(PendingReply::new(self, Asked::ByPage(sender)));
         result.recv().unwrap_or(Err(Errno::IO))
     }
 
     /// Whether any request has no reply yet.
-    pub(in crate::fuse) fn has_requests(&self) -> bool {
+    pub(super) fn has_requests(&self) -> bool {
         !self.in_flight().is_empty()
     }
 
     /// Waits until no reload pauses the reading, and keeps one from beginning.
-    pub(in crate::fuse) fn await_reading(&self) -> Busy<'_> {
+    pub(super) fn await_reading(&self) -> Busy<'_> {
         self.reader_pause.pass()
     }
 

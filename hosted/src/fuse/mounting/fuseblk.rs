@@ -3,7 +3,7 @@
 //! `fuseblk` needs a block device, but never reads or writes it. The volume's own device will not
 //! do: two mounts would share one superblock, and the kernel's exclusive claim would collide with
 //! the daemon's. So each mount gets a loop device, which is empty or has only the
-//! [sync page](crate::fuse::sync_page).
+//! sync page.
 //!
 //! The kernel resolves the source string to find the device, and then shows the same string in the
 //! mount table. The thread that mounts has a private root directory in which the volume's path

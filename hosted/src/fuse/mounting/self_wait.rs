@@ -45,8 +45,9 @@ pub(super) fn without_descriptors(
     })
 }
 
-/// Gives a new thread, which owns no descriptor, a table without those of the process.
-pub(in crate::fuse) fn shed_descriptors() {
+/// Gives a new thread, which owns no descriptor, a table without those of the process, except for
+/// the standard streams. Returns whether it could.
+pub(in crate::fuse) fn shed_descriptors() -> bool {
     let mut all = MaybeUninit::uninit();
     // SAFETY: `sigfillset` initializes the set. Signal handlers use the process's descriptors,
     // so none may run in this thread. Only this thread's copy of the table is closed, and the
@@ -55,6 +56,6 @@ pub(in crate::fuse) fn shed_descriptors() {
     unsafe {
         libc::sigfillset(all.as_mut_ptr());
         libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), std::ptr::null_mut());
-        libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
+        libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) == 0
     }
 }

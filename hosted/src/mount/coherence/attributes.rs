@@ -303,6 +303,11 @@ impl Attributes {
         self.with_file(ino, |file, _| file.append_offsets.is_complete())
     }
 
+    /// Records that a write of this file has the inode lock.
+    pub(super) fn narrow_append_offsets(&self, ino: Ino) {
+        self.with_file(ino, |file, _| file.narrow_append_offsets());
+    }
+
     /// Records the size that the kernel has for a file during a write, as far as it can be seen.
     pub(super) fn complete_append_offsets(&self, ino: Ino, size: Option<u64>) {
         self.with_file(ino, |file, _| file.append_offsets.complete(size));

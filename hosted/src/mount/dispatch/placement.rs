@@ -20,7 +20,7 @@ use crate::fuse::{Buffer, Details, wall_clock};
 use crate::sync::locked;
 use crate::sys::calls::{SystemCall, awaited_call};
 use crate::sys::procfs::{self, Process};
-use nix::libc::SYS_pwritev2;
+use nix::libc::{SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
 use outrider_core::client::op::{Op, OpBuffer, Request, RequestId, WriteAt, WriteCondition};
 use outrider_core::format::Ino;
 use rustix::io::ReadWriteFlags;
@@ -29,6 +29,8 @@ use std::time::Duration;
 /// The numbers of pwritev2(2) for 32-bit programs on x86-64 and ARM64.
 const PWRITEV2_32: [i64; 2] = [379, 393];
 const RWF_NOAPPEND: u64 = 0x20;
+/// Giving the kernel the right size costs about as much as examining this many writes.
+const REFRESH_WRITES_MIN: u64 = 32;
 
 /// A write that is in doubt.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +39,7 @@ struct Doubtful {
     thread: u32,
     /// The offset that the kernel has sent.
     offset: u64,
+    len: u32,
     /// Its descriptor has `O_APPEND`.
     appends: bool,
 }
@@ -56,29 +59,47 @@ impl<H: ClientHandle> Dispatcher<H> {
         }
     }
 
-    /// Takes over such a write, which is not at the file's end and has had no effect.
-    pub(super) fn place_by_flags(&self, id: RequestId) {
+    /// Takes over such a write, which has had no effect on its file of this size.
+    pub(super) fn place_by_flags(&self, id: RequestId, size: u64) {
         let doubtful = locked(&self.pending).get_mut(&id).and_then(Doubtful::take);
         let (Some(write), Some(this)) = (doubtful, self.this.upgrade()) else { return };
 
         self.pool.run(move || {
-            let appends = write.flags().and_then(appends_by_flags).unwrap_or(write.appends);
-            if !this.coherence.knows_append_offsets(write.ino) {
-                let cached = || this.replies.get()?.cached_attributes(write.ino);
-                let size =
-                    if appends { Some(write.offset) } else { cached().map(|it| it.values.size) };
-                this.coherence.complete_append_offsets(write.ino, size);
-            }
+            let call = awaited_call(write.thread, Duration::MAX);
+            let flags = call.and_then(|call| write.flags_in(&call));
+            let appends = flags.and_then(appends_by_flags).unwrap_or(write.appends);
+            this.learn_append_offsets(write, appends, call.is_some_and(|call| is_write(&call)));
 
             if appends == write.appends {
                 this.repeat(id);
             } else {
                 this.register_again(id, write.offset, appends);
             }
+
+            // A program that fills a file in order stays at the kernel's size, until that is right.
+            let writes_left = size.saturating_sub(write.offset) / u64::from(write.len.max(1));
+            if !appends
+                && writes_left >= REFRESH_WRITES_MIN
+                && let Some(replies) = this.replies.get()
+            {
+                replies.stat(write.ino);
+            }
         });
     }
 
-    /// Begins a write anew, as an append or as one at this offset.
+    /// Spares later writes the doubt, while this one is held.
+    fn learn_append_offsets(&self, write: Doubtful, appends: bool, is_synchronous: bool) {
+        if is_synchronous {
+            self.coherence.narrow_append_offsets(write.ino);
+        }
+        if !self.coherence.knows_append_offsets(write.ino) {
+            let cached = || Some(self.replies.get()?.cached_attributes(write.ino)?.values.size);
+            let size = if appends { Some(write.offset) } else { cached() };
+            self.coherence.complete_append_offsets(write.ino, size);
+        }
+    }
+
+    /// Begins a write again, as an append or as one at this offset.
     fn register_again(&self, id: RequestId, offset: u64, appends: bool) {
         let Some(pending) = locked(&self.pending).remove(&id) else { return };
         let Pending { kind, repeat, tracked, timer, .. } = pending;
@@ -105,24 +126,28 @@ impl Doubtful {
     /// Lifts the condition of a write for its next attempt.
     fn take(pending: &mut Pending) -> Option<Doubtful> {
         let repeat = pending.repeat.as_mut()?;
-        let Op::Write { ino, at, .. } = repeat.op else { return None };
+        let Op::Write { ino, at, len, .. } = repeat.op else { return None };
         let WriteCondition::SizeIs(offset) = std::mem::take(&mut repeat.caller.write_if) else {
             return None;
         };
-        Some(Doubtful { ino, thread: pending.pid, offset, appends: at == WriteAt::End })
+        Some(Doubtful { ino, thread: pending.pid, offset, len, appends: at == WriteAt::End })
     }
 
     /// The flags, if the thread is in a pwritev2(2) of this file. A file system that is stacked on
     /// this one has the same inode numbers, and passes the flags on.
-    fn flags(&self) -> Option<u64> {
-        let call = awaited_call(self.thread, Duration::MAX)?;
-        let (descriptor, flags) = pwritev2_arguments(&call)?;
+    fn flags_in(&self, call: &SystemCall) -> Option<u64> {
+        let (descriptor, flags) = pwritev2_arguments(call)?;
         let info = Process::thread(self.thread)?.read(&format!("fdinfo/{descriptor}"));
 
         // Another thread may have closed the descriptor.
         let number = info.ok().and_then(|info| procfs::inode_number(&info));
         number.is_none_or(|number| number == self.ino.0).then_some(flags)
     }
+}
+
+fn is_write(call: &SystemCall) -> bool {
+    let writes = [SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
+    !call.is_32_bit && writes.contains(&call.number)
 }
 
 /// The descriptor and the flags, if it is a call of pwritev2(2).

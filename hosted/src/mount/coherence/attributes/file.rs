@@ -147,11 +147,18 @@ impl File {
         let is_doubtful = self.append_offsets.is_doubtful(offset, details.append_at.is_some());
 
         // A write with O_DIRECT may be asynchronous, and no longer have the inode lock.
-        let is_settled = self.refresh.is_none() && !self.applied.is_being_emptied();
-        if let Some(values) = self.applied.expected().filter(|_| is_settled && !details.is_direct) {
-            self.append_offsets.narrow(values.size);
+        if !details.is_direct {
+            self.narrow_append_offsets();
         }
         is_doubtful
+    }
+
+    /// Forgets the kernel's former sizes, while a write has the inode lock.
+    pub(super) fn narrow_append_offsets(&mut self) {
+        let is_settled = self.refresh.is_none() && !self.applied.is_being_emptied();
+        if let Some(values) = self.applied.expected().filter(|_| is_settled) {
+            self.append_offsets.narrow(values.size);
+        }
     }
 
     pub(super) fn set_paused(&mut self, id: RequestId, is_paused: bool) {

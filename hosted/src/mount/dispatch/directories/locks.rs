@@ -74,7 +74,11 @@ impl<H: ClientHandle> Dispatcher<H> {
                 );
             }
         }
-        Job::ALL.into_iter().for_each(|job| self.directories.want(job));
+
+        // The earlier process may have left work.
+        if !records.is_empty() {
+            Job::ALL.into_iter().for_each(|job| self.directories.want(job));
+        }
     }
 
     /// Records a request of the kernel. Returns it, unless it is a change that waits for a look at
@@ -275,7 +279,8 @@ fn refusal(pid: u32, dir: Ino) -> String {
     let name = Process::listed(pid).name().unwrap_or_default();
     format!(
         "process {pid} ({}) has locked the directory with inode {} by flock, but another host has \
-         that lock; it gets EBUSY for its changes until that ends; `outrider locks` shows the holder",
+         that lock; it gets EBUSY for its changes until that ends; `outrider locks --holders` \
+         shows the holder",
         name.escape_default(),
         dir.0
     )

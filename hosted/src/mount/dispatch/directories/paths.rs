@@ -23,7 +23,7 @@ use outrider_core::client::op::{Caller, Op, OpBuffer, OpError, Request};
 use outrider_core::format::Ino;
 use outrider_core::format::item::NAME_BYTES_MAX;
 use outrider_core::format::snapshots::InoKind;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::time::Duration;
 use zerocopy::FromBytes;
@@ -77,8 +77,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     ) -> Result<Option<Vec<Box<[u8]>>>, OpError> {
         let mut names = Vec::new();
         while dir != ROOT {
-            if !places.contains_key(&dir) {
-                places.insert(dir, self.place_of(dir)?);
+            if let Entry::Vacant(unknown) = places.entry(dir) {
+                unknown.insert(self.place_of(dir)?);
             }
             let Some((parent, name)) = &places[&dir] else {
                 // A directory that has a name has a parent, unless a rename came in between.

@@ -3,7 +3,8 @@
 //! It appears in no mount table, and ends when the loop device is detached.
 
 use super::SyncPage;
-use crate::fuse::device::{Device, clone_channel};
+use crate::fuse::device::Device;
+use crate::fuse::device::clone::clone_channel;
 use crate::fuse::wire::{self, AttrOut, GetattrOut, InHeader, InitIn, InitOut, OpenOut};
 use crate::fuse::wire::{OutHeader, ReadIn, WriteIn, WriteOut, opcode};
 use rustix::event::{PollFd, PollFlags, poll};

@@ -21,14 +21,16 @@
 //! * No process has both the loop device and the file's connection open; see [`writer`].
 //! * After DESTROY the page is never dirtied, and its write succeeds at once.
 
-use super::device::Device;
+use super::Device;
+use crate::fuse::mounting::{Fuseblk, Options};
 use crate::sync::locked;
 use crate::sys::bundle::Fd;
 use crate::sys::fault::{self, IncidentKind};
 use crate::sys::kernel::Kernel;
-use crate::sys::saved;
+use crate::sys::{log, saved};
 use outrider_core::mutant;
 use rustix::io::Errno;
+use rustix::process::geteuid;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -48,12 +50,6 @@ const NO_SYNCFS: &str = "OUTRIDER_TEST_NO_SYNCFS";
 /// Whether a test has asked the mount to refuse SYNCFS.
 pub(super) fn hides_syncfs() -> bool {
     cfg!(debug_assertions) && std::env::var_os(NO_SYNCFS).is_some()
-}
-
-/// Whether a new mount needs a page. Only a mounted file system shows whether SYNCFS arrives, so
-/// the page of a kernel that has it backported stays unused.
-pub(super) fn is_needed() -> bool {
-    Kernel::running().is_before(FORWARDS_SYNC) || hides_syncfs()
 }
 
 /// The sync page of one mount.
@@ -94,10 +90,19 @@ impl Dirtiness {
 }
 
 impl SyncPage {
-    /// Starts to serve a new page. Also returns a mount whose root is the file.
-    pub(super) fn new() -> io::Result<(Arc<SyncPage>, OwnedFd)> {
-        let (connection, file_mount) = file::mount()?;
-        Ok((SyncPage::serve(connection, None)?, file_mount))
+    /// Starts to serve a page for a new mount, if that needs one. Also returns a mount whose root is
+    /// the file. Only a mounted file system shows whether SYNCFS arrives, so the page of a kernel
+    /// that has it backported stays unused.
+    pub(super) fn if_needed(options: &Options) -> Option<(Arc<SyncPage>, OwnedFd)> {
+        let may_lack_syncfs = Kernel::running().is_before(FORWARDS_SYNC) || hides_syncfs();
+        let has_loop_device = options.fuseblk != Fuseblk::Never && geteuid().is_root();
+        if !may_lack_syncfs || !has_loop_device || options.read_only {
+            return None;
+        }
+
+        let served = file::mount()
+            .and_then(|(connection, mount)| Ok((SyncPage::serve(connection, None)?, mount)));
+        served.inspect_err(|error| log::warn(&format!("cannot create a sync page: {error}"))).ok()
     }
 
     /// Takes over the page of an earlier process, if that had one.
