@@ -397,6 +397,10 @@ with_paged_read_mutants! {
     FailedReadaheadUsed,
     /// A read of several ranges succeeds although one of them has failed.
     FailedRangeIgnored,
+    /// A mount of a replica returns the blocks that the replica lists as bad.
+    KnownBadBlockRead,
+    /// A second host uses a disk through a layer that keeps state.
+    SecondHostOnLayer,
     /// A lock is released while the zeros of a failed request are still in write-behind.
     ZeroingLeavesLockClean,
     /// A write to part of a pending block discards the bytes that are pending.

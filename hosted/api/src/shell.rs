@@ -2,7 +2,8 @@
 //!
 //! An operator pastes such a command into a shell, often as root, and its paths may be any user's.
 //! Unquoted, `umount -l /data 2` names another mount, and a directory called `q; reboot` does
-//! worse. So every command with a variable part is a [`Command`], which [`command!`] builds.
+//! worse. So every command with a variable part is a [`Command`], which
+//! [`command!`](crate::command) builds.
 //!
 //! # Invariants
 //!

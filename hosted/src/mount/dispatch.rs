@@ -52,6 +52,7 @@ use crate::sys::blocking_pool::BlockingPool;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use deadlocks::ParkedLocks;
 use directories::Directories;
 use failed_writes::{FailedWrites, write_handle};
 use filler::Filler;
@@ -134,6 +135,7 @@ pub struct Dispatcher<H: ClientHandle> {
     atimes: AtimeQueue,
     filler: Filler,
     directories: Directories,
+    parked_locks: ParkedLocks,
     own_listing: OwnListing,
     failed_writes: FailedWrites,
     data_log: Mutex<DataLog>,
@@ -180,6 +182,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             atimes: AtimeQueue::default(),
             filler,
             directories: Directories::default(),
+            parked_locks: ParkedLocks::default(),
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
             data_log: Mutex::default(),
@@ -223,6 +226,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         })?;
         dispatcher.spawn("checksums".to_owned(), |this| this.filler.run(this))?;
         dispatcher.spawn("directories".to_owned(), Dispatcher::tend_directories)?;
+        dispatcher.spawn("deadlocks".to_owned(), Dispatcher::repeat_parked_locks)?;
         dispatcher.spawn("offline".to_owned(), |this| {
             while let Some(id) = this.waiters.next() {
                 this.repeat(id);
@@ -271,6 +275,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     pub fn close(&self) {
         self.filler.close();
         self.directories.close();
+        self.parked_locks.close();
         self.workers.close();
         self.interrupts.close();
         self.waiters.close();

@@ -19,6 +19,7 @@ use outrider_core::format::quorum::{BootId, HostId, Slot, State};
 use outrider_core::format::records::{ClientKey, ClientPart, ClientRecord, ClientState};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
+use outrider_core::mutant;
 use outrider_hosted::platform::layers::{Hazard, hazards};
 use outrider_hosted::sys::host::machine;
 use outrider_repair::read::walk::Tree;
@@ -70,6 +71,7 @@ pub(crate) fn check_alone(
 }
 
 fn on_another_host<'a>(nodes: &'a [Node], here: &Machine) -> Option<&'a Node> {
+    mutant!(SecondHostOnLayer => return None);
     nodes.iter().find(|node| node.machine.boot != here.boot && node.machine.host != here.host)
 }
 
@@ -127,5 +129,12 @@ mod tests {
     fn container_and_earlier_boot_are_no_other_host() {
         assert!(!is_other(2, 1) && !is_other(1, 2));
         assert!(is_other(2, 2));
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn second_host_on_a_layer_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::SecondHostOnLayer));
+        assert!(!is_other(2, 2));
     }
 }

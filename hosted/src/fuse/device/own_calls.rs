@@ -14,21 +14,24 @@
 
 use super::{Device, Replies};
 use crate::fuse::mounting::{OwnFile, OwnMount, shed_descriptors, working_directories};
+use crate::fuse::wire::{AttrOut, GetattrOut, InHeader, opcode};
 use crate::sync::locked;
 use crate::sys::blocking_pool::BlockingPool;
 use crate::sys::threads::processor_time;
 use outrider_core::client::op::Attr;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use rustix::fs::FileType;
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
+use zerocopy::IntoBytes;
 
 /// The attributes by which the kernel checks permissions, and ends reads and mappings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +66,8 @@ pub enum OwnCall {
     Seek,
     /// [`Replies::await_write_backs`].
     Flush,
+    /// [`Replies::drop_name_of`].
+    Parent,
 }
 
 /// The threads for those calls.
@@ -94,6 +99,25 @@ impl OwnCalls {
         self.count.fetch_sub(1, SeqCst);
         locked(&self.threads).remove(&thread);
         result
+    }
+}
+
+impl Device {
+    /// Answers the GETATTR by which the kernel checks the permission to leave a removed directory
+    /// through `..`, which the client would fail. Returns whether the request is one.
+    pub(super) fn lets_own_call_leave(&self, header: &InHeader) -> bool {
+        if header.opcode != opcode::GETATTR
+            || self.own_calls.of(header.pid) != Some(OwnCall::Parent)
+        {
+            return false;
+        }
+
+        // It has no TTL, and grants nothing without the privileges of root.
+        let mode = FileType::Directory.as_raw_mode();
+        let attr = AttrOut { ino: header.nodeid, mode, ..AttrOut::default() };
+        let reply = GetattrOut { attr, ..GetattrOut::default() };
+        let _ = self.write_reply(header.unique, 0, &[IoSlice::new(reply.as_bytes())]);
+        true
     }
 }
 
@@ -163,11 +187,13 @@ impl Replies {
         self.visit(move |_, mount| mount.look_up(&names)) == Some(dir)
     }
 
-    /// Makes the kernel look up the path that it has for a directory, so that it drops the names
-    /// that are gone. Returns whether it could.
+    /// Makes the kernel drop the name of a directory that was removed. Returns whether it could.
     #[must_use]
-    pub fn look_up_cached_path(&self, dir: Ino) -> bool {
-        self.visit(move |_, mount| mount.look_up_cached_path(dir)).is_some()
+    pub fn drop_name_of(&self, dir: Ino) -> bool {
+        let place = self.visit(move |device, mount| {
+            device.own_calls.as_call(OwnCall::Parent, || mount.cached_place(dir))
+        });
+        place.is_some_and(|(parent, name)| self.notifier().drop_entry(parent, &name).is_ok())
     }
 
     /// The directories of this mount in which processes work, and the processor time that it has

@@ -95,6 +95,9 @@ impl<F: Filesystem> Reader<F> {
         if (self.device.is_closed && !closed::admits(&header)) || nfs_server::refuses(&header) {
             return self.on_message(&header, Message::Refused(Errno::ACCESS));
         }
+        if self.device.lets_own_call_leave(&header) {
+            return;
+        }
         let decoded = if header.opcode == opcode::WRITE {
             decode::decode(&header, body, received)
         } else {

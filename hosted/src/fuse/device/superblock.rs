@@ -8,10 +8,16 @@
 use super::reader_pause::Busy;
 use super::sync_page::hides_syncfs;
 use super::{Device, Replies};
+use outrider_api::polling::Polling;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// An own call that lasts this long after a DESTROY has sent that.
+const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const OWN_CALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The receiver of these requests. It runs on a reader thread, so it must not block.
 pub trait SuperblockHandler: Send + Sync + std::fmt::Debug {
@@ -140,7 +146,13 @@ impl Device {
 
         let superblock = &self.superblock;
         let reply = PendingReply::new(self, Asked::Directly(unique));
-        match superblock.handler.get().filter(|_| superblock.own_calls.load(SeqCst) == 0) {
+
+        // The request does not name its sender. An own call that is not that ends by itself.
+        let polling = Polling::start(OWN_CALL_TIMEOUT, OWN_CALL_POLL_INTERVAL);
+        let has_own_call = || superblock.own_calls.load(SeqCst) > 0;
+        while has_own_call() && polling.pause() {}
+
+        match superblock.handler.get().filter(|_| !has_own_call()) {
             Some(handler) => {
                 superblock.is_destroyed.store(true, SeqCst);
                 handler.handle_destroy(reply);

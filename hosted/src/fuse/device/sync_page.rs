@@ -90,9 +90,9 @@ impl Dirtiness {
 }
 
 impl SyncPage {
-    /// Starts to serve a page for a new mount, if that needs one. Also returns a mount whose root is
-    /// the file. Only a mounted file system shows whether SYNCFS arrives, so the page of a kernel
-    /// that has it backported stays unused.
+    /// Starts to serve a page for a new mount, if that needs one. Also returns a mount whose root
+    /// is the file. Only a mounted file system shows whether SYNCFS arrives, so the page of a
+    /// kernel that has it backported stays unused.
     pub(super) fn if_needed(options: &Options) -> Option<(Arc<SyncPage>, OwnedFd)> {
         let may_lack_syncfs = Kernel::running().is_before(FORWARDS_SYNC) || hides_syncfs();
         let has_loop_device = options.fuseblk != Fuseblk::Never && geteuid().is_root();

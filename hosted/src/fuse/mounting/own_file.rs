@@ -47,7 +47,7 @@ struct FileHandle {
 /// A private copy of the mount, which is the working directory of the calling thread.
 #[derive(Debug)]
 pub(in crate::fuse) struct OwnMount {
-    tree: OwnedFd,
+    _tree: OwnedFd,
 }
 
 impl OwnMount {
@@ -119,7 +119,7 @@ impl OwnMount {
         // SAFETY: the table of descriptors is not among what is unshared.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;
         fchdir(&tree)?;
-        Ok(OwnMount { tree })
+        Ok(OwnMount { _tree: tree })
     }
 
     /// The `mtime` that the kernel has cached for a file.
@@ -151,17 +151,12 @@ impl OwnMount {
         Ok(Ino(cached_attributes(&last)?.stx_ino))
     }
 
-    /// Looks up the path that the kernel has for a directory, as far as that exists.
-    pub(in crate::fuse) fn look_up_cached_path(&self, dir: Ino) -> io::Result<()> {
-        let path_of = |fd: &OwnedFd| read_link(format!("/proc/thread-self/fd/{}", fd.as_raw_fd()));
-        let path = path_of(&self.open(dir, OFlags::PATH)?)?;
-        let below = path.strip_prefix(path_of(&self.tree)?).map_err(|_| Errno::XDEV)?;
-
-        let mut names = below.iter().map(OsStrExt::as_bytes);
-        match names.try_fold(self.tree.try_clone()?, |dir, name| step(&dir, name)) {
-            Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+    /// The parent and the name that the kernel has for a directory.
+    pub(in crate::fuse) fn cached_place(&self, dir: Ino) -> io::Result<(Ino, Vec<u8>)> {
+        let dir = self.open(dir, OFlags::PATH)?;
+        let path = read_link(format!("/proc/thread-self/fd/{}", dir.as_raw_fd()))?;
+        let name = path.file_name().ok_or(Errno::XDEV)?.as_bytes().to_vec();
+        Ok((Ino(cached_attributes(&step(&dir, b"..")?)?.stx_ino), name))
     }
 
     /// Opens a file, for its write-back or a seek. That is no access, and uses no page.

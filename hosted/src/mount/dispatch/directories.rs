@@ -9,15 +9,18 @@
 //!
 //! * The thread of this module only keeps time. All work runs in `Dispatcher::pool`, so a reload
 //!   waits for it.
-//! * Each kind of work runs once at a time, and pauses for much longer than it has run.
+//! * Each kind of work runs once at a time, and pauses for longer if it was costly.
 
 use super::{ClientHandle, Dispatcher};
+use crate::mount::continuity::Record;
 use crate::mount::timed_queue::{Due, TimedQueue};
+use crate::sync::locked;
 use open::OpenDirs;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 mod flocks;
+mod holders;
 mod locks;
 mod open;
 mod paths;
@@ -35,11 +38,13 @@ enum Job {
 impl Job {
     const ALL: [Job; 2] = [Job::FollowRenames, Job::ReleaseLocks];
 
-    /// The shortest time between two runs.
-    fn pause(self) -> Duration {
+    /// The time between a run of this cost and the next.
+    fn pause(self, cost: Duration) -> Duration {
+        let pause = PAUSE_FACTOR * cost;
         match self {
-            Job::FollowRenames => Duration::from_secs(1),
-            Job::ReleaseLocks => Duration::from_millis(250),
+            Job::FollowRenames => pause.max(Duration::from_secs(1)),
+            // Another host may be waiting.
+            Job::ReleaseLocks => pause.clamp(locks::RELEASE_WAIT / 8, locks::RELEASE_WAIT / 2),
         }
     }
 }
@@ -90,8 +95,12 @@ impl Directories {
     fn end(&self, job: Job, cost: Duration) {
         let turn = &mut self.turns.lock()[job as usize];
         turn.is_running = false;
-        turn.not_before = Some(Instant::now() + job.pause().max(PAUSE_FACTOR * cost));
+        turn.not_before = Some(Instant::now() + job.pause(cost));
         self.turns.wake();
+    }
+
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
+        locked(&self.open).save(records);
     }
 
     pub(super) fn close(&self) {

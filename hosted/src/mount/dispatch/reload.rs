@@ -6,7 +6,7 @@
 //! * At a save no thread is reading, handling or answering a request, and none is invalidating.
 //!   Nor can one begin to, so none is in a call that waits for this mount, and execve(2) can end
 //!   them all.
-//! * The only requests without a reply are those that wait in the client for a file lock, and
+//! * The only requests without a reply are those that wait for a file lock, and
 //!   reads and opens that wait for offline data. The successor answers them.
 
 use super::Dispatcher;
@@ -18,6 +18,7 @@ use crate::platform::node::Handle;
 use crate::sync::locked;
 use outrider_core::client::node::Obstacle;
 use outrider_core::client::op::RequestId;
+use outrider_core::file_locks::client::LockCommand;
 use outrider_hal::Instant;
 use std::sync::atomic::Ordering;
 
@@ -65,6 +66,8 @@ impl Dispatcher<Handle<MountNode>> {
             coherence,
             failed_writes,
             disks,
+            directories,
+            parked_locks,
             // Without work when nothing is in progress.
             buffers: _,
             workers: _,
@@ -76,7 +79,6 @@ impl Dispatcher<Handle<MountNode>> {
             // A restore derives these.
             interrupts: _,
             has_locked: _,
-            directories: _,
             // These start again in the next program.
             this: _,
             fails_offline: _,
@@ -104,7 +106,9 @@ impl Dispatcher<Handle<MountNode>> {
                 if coherence.has_uncovered_pages() {
                     return Err(Busy::Invalidating);
                 }
-                let (mut state, calls) = (State::default(), client.file_lock_calls());
+                let parked = parked_locks.lock();
+                let mut state = State::default();
+                let calls = client.file_lock_calls() + parked.len();
                 let waiting = waiters.iter().map(|id| self.save_waiter(*id).ok_or(Busy::Offline));
                 let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
                 if replies.unanswered() != Some(calls + waiters.len())
@@ -125,7 +129,12 @@ impl Dispatcher<Handle<MountNode>> {
                         records.push(Record::LockCall { id, thread: pending.pid, has_signal });
                     }
                 }
+                directories.save(records);
                 // Last, because the successor submits them as it restores them.
+                records.extend(parked.iter().map(|&(_, id, lock)| Record::ParkedLock {
+                    request: (LockCommand::Wait, lock),
+                    id,
+                }));
                 records.extend(waiting);
                 Ok(then(&state))
             })
@@ -145,6 +154,7 @@ impl Dispatcher<Handle<MountNode>> {
                     self.expect_lock(id, thread, has_signal);
                 }
                 Record::FailedWrite { handle, thread } => self.failed_writes.add(handle, thread),
+                Record::ParkedLock { request: (_, lock), id } => self.park_lock(id, &lock),
                 Record::Waiter { .. } => self.restore_waiter(record),
                 _ => self.coherence.restore(record),
             }

@@ -153,6 +153,7 @@ impl DataDevice {
     }
 
     fn has_bad_block(&self, blknos: &Range<u64>) -> bool {
+        mutant!(KnownBadBlockRead => return false);
         self.bad_blocks.overlaps(blknos)
     }
 
@@ -522,6 +523,13 @@ mod tests {
     #[test]
     fn known_bad_block_fails_only_its_transfer() {
         assert_eq!([3, 4].map(read_with_bad_block), [Ok(()), Err(IoError::Device)]);
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn read_of_a_known_bad_block_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::KnownBadBlockRead));
+        assert!(read_with_bad_block(4).is_ok());
     }
 
     #[test]

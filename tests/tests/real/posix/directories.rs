@@ -68,6 +68,23 @@ fn lock_of_a_directory_ends_with_an_unlock() {
 }
 
 #[test]
+fn lock_of_a_directory_outlasts_the_close_of_a_bystander_and_passes_to_a_daemon() {
+    with_directory(|a, b| {
+        let bystander = File::open(a).unwrap();
+        let script = "exec 9<.; flock 9; : >pid; sleep 600 >/dev/null 2>&1 & echo $!";
+        let mut sh = Command::new("setsid");
+        let started = sh.args(["sh", "-c", script]).current_dir(a).output().unwrap();
+        let daemon = String::from_utf8(started.stdout).unwrap();
+
+        drop(bystander);
+        let has_changed = changes_under_flock(b, "-x");
+        assert!(Command::new("kill").arg(daemon.trim()).status().unwrap().success());
+        assert!(!has_changed);
+        until("the lock has ended", || changes_under_flock(b, "-x").then_some(()));
+    });
+}
+
+#[test]
 fn shared_lock_of_a_directory_refuses_only_an_exclusive_holder() {
     with_directory(|a, b| {
         let first = File::open(a).unwrap();
@@ -85,9 +102,15 @@ fn lock_of_a_directory_outlasts_a_reload() {
     with_directory(|a, b| {
         let first = locked(a);
         fs::write(a.join("pid"), "first").unwrap();
-        let mut reload = Command::new(program());
-        assert!(reload.arg("reload").arg(a.parent().unwrap()).status().unwrap().success());
-        assert!(!changes_under_flock(b, "-x"));
+        let second = locked(b);
+        assert!(is_refused(&b.join("pid")));
+
+        for dir in [a, b] {
+            let mut reload = Command::new(program());
+            assert!(reload.arg("reload").arg(dir.parent().unwrap()).status().unwrap().success());
+        }
+        assert!(is_refused(&b.join("pid")));
+        drop(second);
 
         first.unlock().unwrap();
         until("the lock has ended", || changes_under_flock(b, "-x").then_some(()));
@@ -118,6 +141,11 @@ fn working_directory_follows_renames_and_a_removal_by_another_host() {
         fs::remove_dir(a.join("moved")).unwrap();
         fs::create_dir(a.join("moved")).unwrap();
         arrives("moved (deleted)");
+
+        let (_worker, place) = worker_in(&b.join("latest/work"));
+        fs::remove_dir_all(a.join("latest")).unwrap();
+        fs::create_dir_all(a.join("latest/work")).unwrap();
+        until("it is gone with its parent", || place().ends_with("work (deleted)").then_some(()));
     });
 }
 

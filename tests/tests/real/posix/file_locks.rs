@@ -229,9 +229,13 @@ fn cycle_of_open_file_locks_waits_until_another_thread_breaks_it() {
         let first = scope.spawn(|| set(0, libc::F_WRLCK, 1));
         let second = scope.spawn(|| set(1, libc::F_WRLCK, 0));
         thread::sleep(2 * HALF_SECOND);
+        let reload = |at| Command::new(program()).arg("reload").arg(at).status().unwrap().success();
+        let are_reloaded = at.iter().all(reload);
+
         set(0, libc::F_UNLCK, 0).unwrap();
         set(1, libc::F_UNLCK, 1).unwrap();
         assert_eq!([first.join().unwrap(), second.join().unwrap()], [Ok(()); 2]);
+        assert!(are_reloaded);
     });
     drop(files);
     mounts.into_iter().for_each(Mount::stop);

@@ -75,7 +75,9 @@ impl Kind {
 
             Op::Getattr { ino } => match (details.own_call, details.file) {
                 // The open before a seek or a flush checks the permissions.
-                (Some(OwnCall::Seek), None) | (Some(OwnCall::Flush), _) => Kind::Lookup,
+                (Some(OwnCall::Seek), None) | (Some(OwnCall::Flush | OwnCall::Parent), _) => {
+                    Kind::Lookup
+                }
                 (Some(own), _) => Kind::Own(ino, own),
                 (None, handle) => Kind::Getattr { handle },
             },

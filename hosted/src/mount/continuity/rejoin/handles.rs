@@ -133,6 +133,10 @@ impl Handles {
         self.count(handle, &file, 1);
         if let Some(old) = self.files.insert(handle, file) {
             self.count(handle, &old, -1);
+            // A directory leaves the crash state when it is unlocked.
+            if old.has_locked && !file.has_locked {
+                self.reflect(handle, &old, false);
+            }
         }
     }
 

@@ -131,12 +131,17 @@ impl<'m> Rejoin<'m> {
             return self.answer(id, Call::Lock(want, lock), Err(OpError::BadHandle));
         };
         // The file of an internal request ends with this process, so the crash state omits it. But
-        // a directory is a program's.
-        if !file.has_locked
-            && (!is_internal(id) || Usage::of(handle) == Usage::List)
-            && matches!(want, LockCommand::Try | LockCommand::Wait)
-        {
-            self.handles.update(handle, |file| file.has_locked = true);
+        // a directory is a program's. It has one lock at most, which an unlock ends.
+        let is_directory = Usage::of(handle) == Usage::List;
+        let has_locked = match want {
+            LockCommand::Try | LockCommand::Wait if is_directory || !is_internal(id) => true,
+            LockCommand::Unlock if is_directory && matches!(file.state, FileState::Open(_)) => {
+                false
+            }
+            _ => file.has_locked,
+        };
+        if has_locked != file.has_locked {
+            self.handles.update(handle, |file| file.has_locked = has_locked);
         }
         let route = match file.state {
             FileState::Detached | FileState::Reopening if want == LockCommand::Unlock => SUCCEED,

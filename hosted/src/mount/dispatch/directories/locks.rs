@@ -11,32 +11,45 @@
 //! * The cluster's lock belongs to an open directory. It ends with that, or soon after the local
 //!   lock has. After an eviction its holder is treated like that of any lost lock.
 
-use super::flocks::{self, Flock};
+use super::holders::{self, Holder};
 use super::open::{Candidate, Change, LockState, Sender};
 use super::{Job, Run};
 use crate::fuse::{Buffer, Replies};
 use crate::mount::continuity::{Record, Usage};
 use crate::mount::dispatch::{Client, ClientHandle, Dispatcher};
-use crate::mount::lock_holders::ancestry;
 use crate::sync::locked;
 use crate::sys::log::warn;
 use crate::sys::procfs::Process;
 use crate::sys::threads::processor_time;
 use nix::unistd::{Pid, getpgid};
+use outrider_api::polling::Polling;
 use outrider_core::client::op::{Handle, Op, OpError, Request, RequestId};
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::file_locks::{Family, File, FileLock, Owner, Span};
+use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::{ClientId, Ino};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// How long a first change waits for another host, whose program may just have released its lock.
-const RELEASE_WAIT: Duration = Duration::from_secs(2);
+pub(super) const RELEASE_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 fn sender(thread: u32) -> Sender {
     let group = (thread != 0).then(|| getpgid(Some(Pid::from_raw(thread.cast_signed()))));
     let group = group.and_then(Result::ok).map_or(0, |group| group.as_raw().cast_unsigned());
     Sender { thread, group }
+}
+
+/// The cluster's lock of an open directory, for a process.
+fn cluster_lock(&Candidate { handle, ino, .. }: &Candidate, kind: Kind, pid: u32) -> FileLock {
+    FileLock {
+        file: File { ino, family: Family::Flock },
+        owner: Owner { client: ClientId(0), id: handle.0 },
+        kind,
+        span: Span::ALL,
+        pid,
+        handle: handle.0,
+    }
 }
 
 /// Whether a program that holds a lock would first do this to what the lock guards.
@@ -58,20 +71,28 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Takes over the directories that an earlier process has opened, and their locks.
     pub(in crate::mount::dispatch) fn restore_directories(&self, records: &[Record]) {
         let locks = self.client.with(|client, _| client.file_locks());
+        let mut openers = BTreeMap::new();
+        for record in records {
+            if let Record::Opener { handle, thread, group, is_refused } = *record {
+                openers.insert(handle, (Sender { thread, group }, is_refused));
+            }
+        }
+
         let mut open = locked(&self.directories.open);
         for record in records {
-            let Record::OpenFile { handle, file } = record else { continue };
-            if Usage::of(*handle) != Usage::List {
+            let Record::OpenFile { handle, file } = *record else { continue };
+            if Usage::of(handle) != Usage::List {
                 continue;
             }
 
-            open.open(Instant::now(), *handle, file.ino, Sender::default());
+            let (opener, is_refused) = openers.get(&handle).copied().unwrap_or_default();
+            open.open(Instant::now(), handle, file.ino, opener);
             let is_its = |lock: &&FileLock| (lock.file.ino, lock.owner.id) == (file.ino, handle.0);
             if let Some(lock) = locks.iter().find(is_its) {
-                open.set_lock(
-                    *handle,
-                    LockState::Held(FileLock { handle: handle.0, ..*lock }, None),
-                );
+                // The next look finds its descriptor.
+                open.set_lock(handle, LockState::Held(FileLock { handle: handle.0, ..*lock }, 0));
+            } else if is_refused {
+                open.set_lock(handle, LockState::Refused);
             }
         }
 
@@ -120,27 +141,30 @@ impl<H: ClientHandle> Dispatcher<H> {
         Vec::new()
     }
 
-    /// Takes the locks of these directories for the cluster, as far as this thread relies on them.
+    /// Takes the locks of these directories for the cluster. Fails if another host has one on which
+    /// the thread of this change relies.
     fn lock_for_cluster(
         &self,
         change: RequestId,
         thread: u32,
         due: &[Candidate],
     ) -> Result<(), OpError> {
-        let (mut found, cost) = processor_time(|| self.relied_on(thread, due));
+        let Some(device) = self.lock_holders.device() else { return Ok(()) };
+        let (holders, cost) = processor_time(|| holders::find(thread, due, device));
+
         let mut result = Ok(());
-        for candidate in due {
-            // Nothing tells which handle a descriptor has. The oldest is likely to last longest.
-            let local = found.iter().position(|(_, lock)| lock.ino == candidate.ino);
-            match local.map(|at| found.swap_remove(at)) {
-                Some(local) if result.is_ok() => result = self.take(change, candidate, local),
-                Some(_) => {}
-                // Another process may be the one that was refused.
-                None if candidate.was_refused && self.is_opener_locking(candidate) => {}
-                None if candidate.was_refused => {
-                    locked(&self.directories.open).set_lock(candidate.handle, LockState::NotSeen);
-                }
-                None => {}
+        for holder in &holders {
+            let handles = locked(&self.directories.open).handles_of(holder.lock.ino);
+            let taken = self.take(change, holder, &handles);
+            if holder.is_relied_on {
+                result = result.and(taken);
+            }
+        }
+
+        // Until its unlock, a refused handle counts as one with a lock, also after a crash.
+        for candidate in due.iter().filter(|candidate| candidate.lock == LockState::Refused) {
+            if holders.iter().all(|holder| holder.lock.ino != candidate.ino) {
+                self.release(&cluster_lock(candidate, Kind::Shared, 0));
             }
         }
 
@@ -148,128 +172,96 @@ impl<H: ClientHandle> Dispatcher<H> {
         result
     }
 
-    fn local_locks(&self, process: &Process) -> Vec<Flock> {
-        self.lock_holders.device().map(|device| flocks::all(process, device)).unwrap_or_default()
-    }
-
-    fn is_opener_locking(&self, candidate: &Candidate) -> bool {
-        let locks = Process::thread(candidate.opener).map(|opener| self.local_locks(&opener));
-        locks.into_iter().flatten().any(|lock| lock.ino == candidate.ino)
-    }
-
-    /// The locks of these directories that the cluster lacks, and that a thread's process or an
-    /// ancestor among their openers holds. Each comes once, with the id of that process.
-    fn relied_on(&self, thread: u32, due: &[Candidate]) -> Vec<(u32, Flock)> {
-        let mut threads = Vec::from_iter(due.iter().map(|candidate| candidate.opener));
-        threads.push(thread);
-        threads.sort_unstable();
-        threads.dedup();
-
-        let mut found = Vec::<(u32, Flock)>::new();
-        for holder in threads {
-            let Some(process) = Process::thread(holder) else { continue };
-            let mut locks = self.local_locks(&process);
-            locks.retain(|lock| due.iter().any(|candidate| candidate.ino == lock.ino));
-            if locks.is_empty() {
-                continue;
-            }
-
-            let Some(pid) = process.status().ok().and_then(|it| it.process()) else { continue };
-            let is_ancestor = || ancestry(thread).into_iter().flatten().any(|(it, _)| it.0 == pid);
-            if holder == thread || is_ancestor() {
-                found.extend(locks.into_iter().map(|lock| (pid, lock)));
-            }
-        }
-
-        // The kernel lets a second holder on this host have only what the first one has.
-        let held = Vec::from_iter(locked(&self.directories.open).held());
-        found.retain(|(_, local)| {
-            let is_it =
-                |(lock, _): &(FileLock, _)| lock.file.ino == local.ino && lock.kind == local.kind;
-            !held.iter().filter(|it| is_it(it)).any(|it| self.descriptor_with(it).is_some())
-        });
-        found.sort_by_key(|(_, lock)| lock.ino);
-        found.dedup_by_key(|(_, lock)| lock.ino);
-        found
-    }
-
-    /// Takes the cluster's lock for the local one of a process, before this change.
+    /// Takes the cluster's lock for a local one, through one of its directory's handles.
     fn take(
         &self,
         change: RequestId,
-        candidate: &Candidate,
-        (pid, local): (u32, Flock),
+        holder: &Holder,
+        handles: &[Candidate],
     ) -> Result<(), OpError> {
-        let Candidate { handle, ino, was_refused, .. } = *candidate;
-        let lock = FileLock {
-            file: File { ino, family: Family::Flock },
-            owner: Owner { client: ClientId(0), id: handle.0 },
-            kind: local.kind,
-            span: Span::ALL,
-            pid,
-            handle: handle.0,
-        };
+        let Some(candidate) = holder.handle(handles) else { return Ok(()) };
+        let Candidate { handle, ino, lock: state, .. } = candidate;
+        let kind = holder.lock.kind;
+        if matches!(state, LockState::Held(lock, _) if lock.kind == kind) {
+            return Ok(());
+        }
 
-        let deadline = Instant::now() + if was_refused { Duration::ZERO } else { RELEASE_WAIT };
-        let result = loop {
-            match self.call_lock(LockCommand::Try, &lock, Some(change)) {
-                Err(OpError::Again) if Instant::now() < deadline && !self.is_killed(change) => {
-                    std::thread::sleep(RETRY_PAUSE);
-                }
-                result => break result,
+        // The kernel has granted this lock, so those of this host that conflict with it have ended.
+        for other in handles {
+            if let LockState::Held(ended, _) = other.lock
+                && [ended.kind, kind].contains(&Kind::Exclusive)
+            {
+                self.release(&ended);
             }
-        };
+        }
 
-        let mut open = locked(&self.directories.open);
-        match result {
-            Ok(_) => {
-                open.set_lock(handle, LockState::Held(lock, Some(local.descriptor)));
+        let lock = cluster_lock(&candidate, kind, holder.pid);
+        let is_first = state != LockState::Refused;
+        let timeout = if is_first && holder.is_relied_on { RELEASE_WAIT } else { Duration::ZERO };
+
+        match self.try_lock(change, &lock, timeout) {
+            Ok(()) => {
+                let held = LockState::Held(lock, holder.lock.descriptor);
+                locked(&self.directories.open).set_lock(handle, held);
                 self.directories.want(Job::ReleaseLocks);
                 Ok(())
             }
             // The directory was closed meanwhile, or is lost, which the rejoin has judged.
             Err(OpError::BadHandle | OpError::Io) => Ok(()),
-            Err(OpError::Again) => {
-                open.set_lock(handle, LockState::Refused);
-                if !was_refused {
-                    warn(&refusal(pid, ino));
-                }
-                Err(OpError::Busy)
-            }
             Err(error) => {
-                open.set_lock(handle, LockState::Refused);
-                Err(error)
+                locked(&self.directories.open).set_lock(handle, LockState::Refused);
+                if error == OpError::Again && is_first {
+                    warn(&refusal(holder.pid, ino));
+                }
+                Err(if error == OpError::Again { OpError::Busy } else { error })
             }
         }
     }
 
-    /// The descriptor through which the process of a cluster's lock still has that locally.
-    fn descriptor_with(&self, (lock, last): &(FileLock, Option<u32>)) -> Option<u32> {
-        let (process, device) = Process::thread(lock.pid).zip(self.lock_holders.device())?;
-        let is_it = |local: &Flock| local.ino == lock.file.ino && local.kind == lock.kind;
-        let same = last.and_then(|last| flocks::of_descriptor(&process, last, device));
-        let any = || flocks::all(&process, device).into_iter().find(is_it);
-        same.filter(is_it).or_else(any).map(|local| local.descriptor)
+    fn try_lock(
+        &self,
+        change: RequestId,
+        lock: &FileLock,
+        timeout: Duration,
+    ) -> Result<(), OpError> {
+        let polling = Polling::start(timeout, RETRY_PAUSE);
+        loop {
+            match self.call_lock(LockCommand::Try, lock, Some(change)) {
+                Err(OpError::Again) if !self.is_killed(change) && polling.pause() => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    fn release(&self, lock: &FileLock) {
+        // An error means that the lock has ended anyway.
+        let _ = self.call_lock(LockCommand::Unlock, lock, None);
+        locked(&self.directories.open).set_lock(Handle(lock.handle), LockState::NotSeen);
     }
 
     /// Releases the cluster's locks whose local ones have ended, or have changed their mode.
     pub(super) fn release_directory_locks(&self) -> Run {
         let mut run = Run::default();
-        let held = Vec::from_iter(locked(&self.directories.open).held());
-        for (lock, last) in held {
-            let (descriptor, cost) = processor_time(|| self.descriptor_with(&(lock, last)));
-            run.cost += cost;
-            run.must_repeat |= descriptor.is_some();
+        let Some(device) = self.lock_holders.device() else {
+            return Run { must_repeat: true, ..run };
+        };
 
-            let state = match descriptor {
-                Some(_) => LockState::Held(lock, descriptor),
-                None => {
-                    // An error means that the lock has ended anyway.
-                    let _ = self.call_lock(LockCommand::Unlock, &lock, None);
-                    LockState::NotSeen
+        let held = Vec::from_iter(locked(&self.directories.open).held());
+        for (lock, descriptor) in held {
+            let (holder, cost) = processor_time(|| holders::follow(&lock, descriptor, device));
+            run.cost += cost;
+            match holder {
+                Some((pid, found)) => {
+                    let moved = LockState::Held(FileLock { pid, ..lock }, found);
+                    let mut open = locked(&self.directories.open);
+                    // Another holder on this host may have released it meanwhile.
+                    if open.held().any(|held| held == (lock, descriptor)) {
+                        open.set_lock(Handle(lock.handle), moved);
+                    }
+                    run.must_repeat = true;
                 }
-            };
-            locked(&self.directories.open).set_lock(Handle(lock.handle), state);
+                None => self.release(&lock),
+            }
         }
         run
     }

@@ -12,6 +12,7 @@
 //! * While the cluster has a handle's lock, nothing causes a look. While it refuses that, all does.
 
 use super::PAUSE_FACTOR;
+use crate::mount::continuity::Record;
 use outrider_core::client::op::Handle;
 use outrider_core::file_locks::FileLock;
 use outrider_core::format::Ino;
@@ -45,8 +46,8 @@ pub(super) struct Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LockState {
     NotSeen,
-    /// The cluster has it. Its process has it through this descriptor, if that is known.
-    Held(FileLock, Option<u32>),
+    /// The cluster has it. Its process was last seen to have it through this descriptor.
+    Held(FileLock, u32),
     /// Another host has a lock that conflicts with it.
     Refused,
 }
@@ -57,7 +58,7 @@ pub(super) struct Candidate {
     pub(super) handle: Handle,
     pub(super) ino: Ino,
     pub(super) opener: u32,
-    pub(super) was_refused: bool,
+    pub(super) lock: LockState,
 }
 
 #[derive(Debug)]
@@ -74,6 +75,10 @@ struct OpenDir {
 }
 
 impl OpenDir {
+    fn candidate(&self, handle: Handle) -> Candidate {
+        Candidate { handle, ino: self.ino, opener: self.opener.thread, lock: self.lock }
+    }
+
     /// Counts a change that concerns it. Returns whether a look is due.
     fn count(&mut self, now: Instant, change: &Change) -> bool {
         if !(self.is_listed && change.is_removal) {
@@ -119,9 +124,15 @@ impl OpenDirs {
     }
 
     pub(super) fn close(&mut self, handle: Handle) {
-        if let Some(dir) = self.handles.remove(&handle) {
-            self.by_directory.remove(&(dir.ino, handle));
-            self.by_group.remove(&(dir.opener.group, handle));
+        let Some(dir) = self.handles.remove(&handle) else { return };
+        self.by_directory.remove(&(dir.ino, handle));
+        self.by_group.remove(&(dir.opener.group, handle));
+
+        // The local lock may be that of another handle of the same process.
+        if dir.lock != LockState::NotSeen {
+            for other in self.handles_of(dir.ino) {
+                self.handles.entry(other.handle).and_modify(|dir| dir.next_look = 0);
+            }
         }
     }
 
@@ -130,7 +141,7 @@ impl OpenDirs {
         self.handles.values().map(|dir| (dir.ino, dir.opened))
     }
 
-    /// Counts a change. Returns the handles at which to look before it, the oldest first.
+    /// Counts a change. Returns the handles at which to look before it.
     pub(super) fn due(&mut self, now: Instant, change: &Change) -> Vec<Candidate> {
         let mut due = Vec::new();
         for handle in self.concerned(change) {
@@ -143,13 +154,10 @@ impl OpenDirs {
                 LockState::Refused => true,
             };
             if is_due {
-                let was_refused = dir.lock == LockState::Refused;
-                due.push((dir.opened, Candidate { handle, ino: dir.ino, opener, was_refused }));
+                due.push(dir.candidate(handle));
             }
         }
-
-        due.sort_by_key(|(opened, _)| *opened);
-        due.into_iter().map(|(_, candidate)| candidate).collect()
+        due
     }
 
     fn concerned(&self, change: &Change) -> BTreeSet<Handle> {
@@ -191,8 +199,24 @@ impl OpenDirs {
         }
     }
 
+    /// The handles of a directory, the oldest first.
+    pub(super) fn handles_of(&self, ino: Ino) -> Vec<Candidate> {
+        let all = self.by_directory.range((ino, Handle(0))..=(ino, Handle(u64::MAX)));
+        let mut handles = Vec::from_iter(all.map(|(_, handle)| *handle));
+        handles.sort_by_key(|handle| self.handles[handle].opened);
+        handles.into_iter().map(|handle| self.handles[&handle].candidate(handle)).collect()
+    }
+
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
+        for (&handle, OpenDir { opener, lock, .. }) in &self.handles {
+            let Sender { thread, group } = *opener;
+            let is_refused = *lock == LockState::Refused;
+            records.push(Record::Opener { handle, thread, group, is_refused });
+        }
+    }
+
     /// The locks that the cluster has, with their descriptors.
-    pub(super) fn held(&self) -> impl Iterator<Item = (FileLock, Option<u32>)> {
+    pub(super) fn held(&self) -> impl Iterator<Item = (FileLock, u32)> {
         self.handles.values().filter_map(|dir| match dir.lock {
             LockState::Held(lock, descriptor) => Some((lock, descriptor)),
             LockState::NotSeen | LockState::Refused => None,

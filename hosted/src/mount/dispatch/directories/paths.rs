@@ -10,7 +10,7 @@
 //! * After a lookup that has reached the directory, locks cover each name on its path. So a rename
 //!   of any causes an invalidation, and each invalidation causes another run.
 //! * A run that has failed for any directory is repeated.
-//! * The old path is looked up only if the directory was removed. That makes getcwd(3) fail.
+//! * The old name is dropped only if the directory was removed. That makes getcwd(3) fail.
 
 use super::{Job, Run};
 use crate::fuse::{Buffer, Replies, wall_clock};
@@ -62,7 +62,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         for dir in dirs {
             must_repeat |= !match self.path_of(dir, &mut places) {
                 Ok(Some(names)) => replies.look_up(names, dir),
-                Ok(None) => replies.look_up_cached_path(dir),
+                Ok(None) => replies.drop_name_of(dir),
                 Err(_) => false,
             };
         }
