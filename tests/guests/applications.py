@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from guest import Failure, Guest, Job, until
+from guest import Guest, Job, until
 from hosts import MOUNT, Cluster, Result, Stopwatch, each
 from image import INSIDE
 from incidents import BUILD, POSTGRES, Incident, Workload, report, require
