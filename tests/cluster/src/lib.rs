@@ -28,6 +28,7 @@ pub mod needs;
 mod node;
 pub mod process;
 pub mod proxy;
+pub mod samples;
 mod slot_lock;
 pub mod slow_disk;
 pub mod teardown;

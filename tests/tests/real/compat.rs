@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod archive;
+mod releases;
 
 use crate::cli::online;
 use crate::cli::quota::{quota, report};

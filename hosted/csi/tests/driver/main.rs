@@ -13,6 +13,7 @@ mod metadata_quotas;
 mod node;
 mod plugin;
 mod provisioner;
+mod releases;
 mod requests;
 mod retained;
 mod rollout;

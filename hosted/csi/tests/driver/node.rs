@@ -52,9 +52,13 @@ impl Node {
     /// Runs a test, stops the node, and checks the volume.
     pub(crate) fn test(test: impl FnOnce(&mut Node)) {
         let options = ["-O", "quotas,^metadata-quotas", "-U", UUID, "--recovery-ms", "11000"];
-        let Some(volume) = Volume::with("256M", 1, &options).filter(|_| has_machine_id()) else {
-            return;
-        };
+        if let Some(volume) = Volume::with("256M", 1, &options).filter(|_| has_machine_id()) {
+            Node::test_on(volume, test);
+        }
+    }
+
+    /// The same on a volume that has [`UUID`].
+    pub(crate) fn test_on(volume: Volume, test: impl FnOnce(&mut Node)) {
         let server = volume.serve();
         let mut supervisor = Process::start(&mut supervisor(&volume));
         supervisor.expect_line("the mount is ready");

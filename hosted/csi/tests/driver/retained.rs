@@ -23,7 +23,7 @@ fn release_in(api: &ApiServer, namespace: &str) {
     until("the deletion", || api.get(VOLUME).is_none().then_some(()));
 }
 
-fn restore(api: &ApiServer) -> String {
+pub(crate) fn restore(api: &ApiServer) -> String {
     format!("$CSI trash restore $(ls mnt/kubernetes/trash) --class class {}", api.options)
 }
 
