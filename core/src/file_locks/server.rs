@@ -431,7 +431,8 @@ impl<'m> FileLockServer<'m> {
             return None;
         }
         mutant!(WaiterHoldsReadersBack if what == ClientOp::Wait && lock.kind == Kind::Shared => {
-            if self.waiters.nth_blocked(lock.file, 0).is_some_and(|it| it.conflicts_with(&lock)) {
+            let first = self.waiters.nth_blocked(lock.file, 0);
+            if first.is_some_and(|waiter| waiter.conflicts_with(&lock)) {
                 return None;
             }
         });

@@ -115,7 +115,7 @@ fn quote(word: &OsStr) -> String {
     {
         // The library also quotes `--bytes=1`, which would be an assignment only as the first word.
         let is_plain =
-            text.split('=').all(|part| shlex::try_quote(part).is_ok_and(|it| it == part));
+            text.split('=').all(|part| shlex::try_quote(part).is_ok_and(|word| word == part));
         return if is_plain { text.to_owned() } else { quoted.into_owned() };
     }
 

@@ -19,7 +19,7 @@ pub fn check_clear(time: &str) -> Result<(), String> {
         return Err(format!("{time} has no unit; write {time}d for days, or {time}s for seconds"));
     }
 
-    let units = || time.split(|it: char| !it.is_alphabetic());
+    let units = || time.split(|c: char| !c.is_alphabetic());
     let is_clock_time = units().any(|unit| unit.starts_with(CLOCK_UNITS));
     if units().any(|unit| unit == "m") && !is_clock_time {
         return Err("m can mean minutes or months; write the unit as min or months".to_owned());

@@ -118,7 +118,7 @@ impl State {
                 Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
                 entries => entries.cannot(format!("read {dir:?}"))?,
             };
-        Ok(entries.iter().filter_map(|it| Name::parse(it.file_name().to_str()?)).collect())
+        Ok(entries.iter().filter_map(|entry| Name::parse(entry.file_name().to_str()?)).collect())
     }
 
     /// Adds a claim to those. It need not be durable: a reboot also ends the mount's client.

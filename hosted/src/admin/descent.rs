@@ -115,7 +115,7 @@ mod tests {
             let below = open_directory(descent.step().unwrap().unwrap().dir, c"d").unwrap();
             descent.enter(below).unwrap();
         }
-        assert_eq!(descent.levels.iter().filter(|it| it.fd.is_some()).count(), OPEN_MAX);
+        assert_eq!(descent.levels.iter().filter(|level| level.fd.is_some()).count(), OPEN_MAX);
 
         fs::rename(top.path().join("d/d"), top.path().join("moved")).unwrap();
         assert!(descent.step().is_err_and(|error| error.to_string().contains("was moved")));

@@ -22,7 +22,7 @@ pub(super) fn has_thread(thread: u32) -> bool {
     // Kernel threads are in no process group. That call spares nearly all others a look at /proc.
     let has_no_group =
         || getpgid(Some(Pid::from_raw(thread.cast_signed()))) == Ok(Pid::from_raw(0));
-    thread != 0 && has_no_group() && Process::thread(thread).is_some_and(|it| is_nfsd(&it))
+    thread != 0 && has_no_group() && Process::thread(thread).is_some_and(|found| is_nfsd(&found))
 }
 
 /// Any program can take the name, but it has an address space.

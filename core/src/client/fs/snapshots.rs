@@ -152,7 +152,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::AccessDenied.into());
         }
 
-        let is_old = self.cx.reader.as_ref().is_some_and(|it| it.snapshots.is_live_tree_old);
+        let is_old =
+            self.cx.reader.as_ref().is_some_and(|reader| reader.snapshots.is_live_tree_old);
         if is_old && matches!(op, Op::Open { .. }) { self.refuse_offline(ino) } else { Ok(()) }
     }
 

@@ -180,7 +180,7 @@ fn cancel_wakes_next() -> bool {
 
     // One message grants only a few of them.
     pair.ask(ClientOp::Unlock, byte(0, 0));
-    let granted = |pair: &Pair| pair.leader.held().filter(|it| it.kind == Kind::Shared).count();
+    let granted = |pair: &Pair| pair.leader.held().filter(|lock| lock.kind == Kind::Shared).count();
     let next = granted(&pair) as u64 + 1;
     let cancel =
         Message { what: ClientOp::Cancel, request: before_readers + next, lock: reader(next) };

@@ -118,7 +118,9 @@ impl Controller {
             let why = format!("{target} exists with another size, source or parameters");
             Err(Status::already_exists(why))
         };
-        let fits = |it: &Record| sizes.contains(&it.bytes) && it.settings.satisfy(wanted.settings);
+        let fits = |stored: &Record| {
+            sizes.contains(&stored.bytes) && stored.settings.satisfy(wanted.settings)
+        };
         match job {
             None => {}
             Some(job) if Some(&job.request.source) != source.as_ref() => return other(),

@@ -107,11 +107,12 @@ struct WritableTargets(Vec<PathBuf>);
 impl WritableTargets {
     fn read(state: &State) -> Result<WritableTargets> {
         let device = state.mount()?.map(|own| own.device);
-        let is_writable = |it: &MountEntry| {
-            Some(&it.device) == device.as_ref() && !it.flags.split(',').any(|flag| flag == "ro")
+        let is_writable = |mount: &MountEntry| {
+            Some(&mount.device) == device.as_ref()
+                && !mount.flags.split(',').any(|flag| flag == "ro")
         };
         let table = mounts().cannot("read the mount table")?;
-        Ok(WritableTargets(table.into_iter().filter(is_writable).map(|it| it.root).collect()))
+        Ok(WritableTargets(table.into_iter().filter(is_writable).map(|mount| mount.root).collect()))
     }
 
     /// Whether a claim or a part of it is one of them.

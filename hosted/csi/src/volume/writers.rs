@@ -123,7 +123,7 @@ impl<'a> Restricted<'a> {
 
     /// Replaces the writer, if it is still on this node. `None` releases the claim.
     pub(crate) fn replace_own(&self, node: &str, new: Option<&Writer>) -> Result<()> {
-        let is_own = || Ok::<_, Status>(self.writer()?.is_some_and(|it| it.node == node));
+        let is_own = || Ok::<_, Status>(self.writer()?.is_some_and(|writer| writer.node == node));
         if !is_own()? {
             return Ok(());
         }
@@ -152,7 +152,7 @@ impl<'a> Restricted<'a> {
         self.claim.try_lock(LOCK_FILE)?;
         let status: ClusterStatus = report(outrider(&["status"])?.arg(self.volume.root().path()))?;
         let mut mounts = status.leader.mounts.iter();
-        if !mounts.any(|it| it.client == other.client.id && it.standing != "evicted") {
+        if !mounts.any(|mount| mount.client == other.client.id && mount.standing != "evicted") {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(

@@ -66,7 +66,7 @@ fn second_node_is_refused_until_the_last_target_of_the_first_is_gone() {
     check_rule("SecondWriterAdmitted", |node, mutant, name| {
         let other = Other::start(node, name, mutant);
         let id = node.controller.create(name).unwrap();
-        let [first, second, there] = ["first", "second", "there"].map(|it| node.path(it));
+        let [first, second, there] = ["first", "second", "there"].map(|dir| node.path(dir));
         publish_once(&node.plugin, &id, &first).unwrap();
         publish_once(&node.plugin, &id, &second).unwrap();
         node.plugin.unpublish(&id, &first).unwrap();
@@ -95,7 +95,7 @@ fn writer_keeps_its_claim_through_restarts_of_its_plugin_and_its_mount() {
     Node::test(|node| {
         let mut other = Other::start(node, "a", "");
         let id = node.controller.create("a").unwrap();
-        let [here, there] = ["here", "there"].map(|it| node.path(it));
+        let [here, there] = ["here", "there"].map(|dir| node.path(dir));
         publish_once(&other.plugin, &id, &there).unwrap();
 
         other.plugin.process.kill();
@@ -128,7 +128,7 @@ fn evicted_writer_cannot_change_a_claim_that_another_node_has_taken() {
         let mut other = Other::start(node, name, mutant);
         let id = node.controller.create(name).unwrap();
         let shared = node.controller.create(&format!("{name}-shared")).unwrap();
-        let [here, there, beside] = ["here", "there", "beside"].map(|it| node.path(it));
+        let [here, there, beside] = ["here", "there", "beside"].map(|dir| node.path(dir));
         publish_once(&other.plugin, &id, &there).unwrap();
         other.plugin.publish(&shared, &beside).unwrap();
         if mutant.is_empty() {
@@ -164,7 +164,7 @@ fn class_can_opt_out_and_earlier_claims_are_not_restricted() {
         rustix::fs::removexattr(node.path("mnt/kubernetes/claims/b"), "trusted.csi.writer")
             .unwrap();
 
-        let [here, there] = ["here", "there"].map(|it| node.path(it));
+        let [here, there] = ["here", "there"].map(|dir| node.path(dir));
         for id in [opted_out.unwrap().volume_id, earlier] {
             publish_once(&node.plugin, &id, &here).unwrap();
             publish_once(&other.plugin, &id, &there).unwrap();

@@ -276,7 +276,9 @@ impl<'d> Replica<'d> {
                 Ok(found) => blocks.extend(found),
                 // A mount may still read the files of this snapshot whose metadata is intact.
                 Err(_) => {
-                    blocks.extend(entries.all().iter().map(blocks_of).filter(|it| !it.is_empty()));
+                    blocks.extend(
+                        entries.all().iter().map(blocks_of).filter(|range| !range.is_empty()),
+                    );
                 }
             }
         }

@@ -28,7 +28,7 @@ pub(super) fn query(at: &Path) -> Option<Listing> {
 pub(super) fn show(page: &mut Page, listing: &Listing) {
     page.add(&m::QUOTA_COMPLETE, &[(&[], f64::from(u8::from(listing.is_complete)))]);
 
-    let in_use = || listing.accounts.iter().filter(|it| it.is_in_use());
+    let in_use = || listing.accounts.iter().filter(|state| state.is_in_use());
     let accounts = foremost(in_use());
     let omitted = in_use().count() - accounts.len();
     page.add(&m::QUOTA_ACCOUNTS_OMITTED, &[(&[], float(omitted as u64))]);

@@ -17,10 +17,10 @@ pub(crate) fn foremost<'a>(
     accounts: impl Iterator<Item = &'a AccountState>,
 ) -> Vec<&'a AccountState> {
     let mut selected = Vec::from_iter(accounts);
-    selected.sort_by_cached_key(|it| Reverse((fullness_ppm(it), it.usage.blocks)));
+    selected.sort_by_cached_key(|state| Reverse((fullness_ppm(state), state.usage.blocks)));
     selected.truncate(FOREMOST_MAX);
 
-    selected.sort_unstable_by_key(|it| it.account.number());
+    selected.sort_unstable_by_key(|state| state.account.number());
     selected
 }
 

@@ -42,7 +42,7 @@ struct Entry {
 impl Entry {
     /// Examines a file that is open with `O_PATH`. `path` is only shown, so it can have any length.
     fn read(volume: &Volume, file: &File, path: &Path) -> Result<Entry, Error> {
-        let stat = Some(file.metadata()?).filter(|it| it.is_file() || it.is_dir());
+        let stat = Some(file.metadata()?).filter(|stat| stat.is_file() || stat.is_dir());
         let stat = stat.ok_or(Error::Invalid)?;
 
         let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -149,7 +149,7 @@ fn examine(
     let mut dir = top.to_owned();
     let mut depth = 0;
     while let Some(step) =
-        descent.step().map_err(|it| system_error(top, "read the tree of", &it))?
+        descent.step().map_err(|error| system_error(top, "read the tree of", &error))?
     {
         for _ in step.depth..depth {
             dir.pop();

@@ -82,10 +82,10 @@ impl PublicSnapshots {
     fn read(device: &Path) -> Result<PublicSnapshots, Failure> {
         let volume = Volume::open(device)?;
         let all = volume.snapshots(&volume.newest_root()?)?;
-        let public = all.iter().filter(|it| is_ready(it) && !it.spec.is_private);
+        let public = all.iter().filter(|snapshot| is_ready(snapshot) && !snapshot.spec.is_private);
 
         Ok(PublicSnapshots {
-            names: public.map(|it| it.spec.name.as_str().to_owned()).collect(),
+            names: public.map(|snapshot| snapshot.spec.name.as_str().to_owned()).collect(),
             is_scheduled: !Schedule::read(&volume)?.rules().is_private,
         })
     }

@@ -38,8 +38,9 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
     remarks.extend(facts.hazards.as_deref().map(layers).unwrap_or_default());
-    remarks
-        .extend(facts.unmet.iter().map(|it| Level::Error.remark("device", &it.finding, it.remedy)));
+    remarks.extend(
+        facts.unmet.iter().map(|unmet| Level::Error.remark("device", &unmet.finding, unmet.remedy)),
+    );
     remarks.extend(advice(status));
     if status.has_feature("snapshots") {
         remarks.push(snapshots(facts));
@@ -119,15 +120,15 @@ fn snapshots(facts: &Facts) -> Remark {
 
 /// One private snapshot closes `.snapshots` to the users of a service that reads as root.
 fn snapdir(facts: &Facts) -> impl Iterator<Item = Remark> {
-    let has_public = facts.public_snapshots.as_ref().is_some_and(|it| !it.names.is_empty());
-    let exported = facts.mounts.iter().filter(move |it| has_public && it.has_ganesha);
+    let has_public = facts.public_snapshots.as_ref().is_some_and(|public| !public.names.is_empty());
+    let exported = facts.mounts.iter().filter(move |mount| has_public && mount.has_ganesha);
     let showing_all =
         exported.filter(|it| it.options().is_some_and(|it| it.snapshots == ShownSnapshots::All));
 
-    showing_all.map(|it| {
+    showing_all.map(|mount| {
         let finding = format!(
             "nfs-ganesha exports {}, and serves no public snapshot while a private one exists.",
-            it.path
+            mount.path
         );
         Level::Note.remark("snapdir", &finding, "Mount it again with `-o snapdir=public`.")
     })

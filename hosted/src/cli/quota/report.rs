@@ -244,8 +244,12 @@ pub(super) fn list(options: &ListOptions) -> Result<(), Failure> {
 
 /// The names of the foremost users and groups. Each lookup may ask a directory service.
 fn look_up_names(accounts: &[Figures]) -> BTreeMap<Account, String> {
-    let owners =
-        || accounts.iter().map(|it| &it.own).filter(|it| it.account.kind != AccountKind::Project);
+    let owners = || {
+        accounts
+            .iter()
+            .map(|figures| &figures.own)
+            .filter(|own| own.account.kind != AccountKind::Project)
+    };
     if owners().count() > FOREMOST_MAX {
         log::notice(&format!(
             "only {FOREMOST_MAX} names are looked up; --user or --group shows any other"

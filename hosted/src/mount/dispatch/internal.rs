@@ -90,7 +90,10 @@ impl<H: ClientHandle> Dispatcher<H> {
     ) -> Result<Reply, OpError> {
         let inbox = Arc::new(Inbox::new().map_err(|_| OpError::NoMemory)?);
         let id = self.lock_internal(&inbox, command, lock);
-        self.await_internal(&inbox, id, || for_request.is_some_and(|it| self.is_killed(it))).0
+        self.await_internal(&inbox, id, || {
+            for_request.is_some_and(|request| self.is_killed(request))
+        })
+        .0
     }
 
     /// Whether nothing waits for a request any more.

@@ -21,7 +21,7 @@ fn write_if(
     at: WriteAt,
     condition: WriteCondition,
 ) -> Result<Result<(), OpError>, Violation> {
-    stage.world.with(host, |it: &mut Platform, _| it.plain_caller.write_if = condition);
+    stage.world.with(host, |platform: &mut Platform, _| platform.plain_caller.write_if = condition);
     let op = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: None };
     let id = begin_with(&mut stage.world, host, op, b"w");
     Ok(outcome(&mut stage.world, host, id, MINUTE)?.expect("it ends").map(drop))
@@ -32,9 +32,9 @@ fn map(stage: &mut Cluster, File { host, ino, handle }: File) -> Result<Epoch, V
     let read = Op::ReadPages { ino, handle, at: 0, len: 4096, stores: true };
     let id = begin(&mut stage.world, host, read);
     stage.until("the page is read", |world| {
-        world.guest(host).is_some_and(|it: &Platform| it.has_ended(id))
+        world.guest(host).is_some_and(|platform: &Platform| platform.has_ended(id))
     })?;
-    let take = |it: &mut Platform, _| (it.reply_ttl(id).grant, it.take(id));
+    let take = |platform: &mut Platform, _| (platform.reply_ttl(id).grant, platform.take(id));
     Ok(stage.world.with(host, take).expect("it runs").0)
 }
 
@@ -43,11 +43,11 @@ fn take_lock(stage: &mut Cluster, File { host, ino, .. }: File) -> Result<(), Vi
     let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
     let id = begin(&mut stage.world, host, Op::Setattr { ino, handle: None, set });
     stage.until("the pages are recalled", |world| {
-        world.guest(WRITER).is_some_and(|it: &Platform| !it.invalidations.is_empty())
+        world.guest(WRITER).is_some_and(|platform: &Platform| !platform.invalidations.is_empty())
     })?;
-    stage.world.with(WRITER, |it: &mut Platform, now| {
-        while let Some(invalidation) = it.invalidations.pop_front() {
-            it.mount.invalidated(now, &invalidation);
+    stage.world.with(WRITER, |platform: &mut Platform, now| {
+        while let Some(invalidation) = platform.invalidations.pop_front() {
+            platform.mount.invalidated(now, &invalidation);
         }
     });
     end(&mut stage.world, host, id).map(drop)

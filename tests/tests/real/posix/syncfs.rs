@@ -126,7 +126,7 @@ fn writer_of_a_dirty_page_ends_with_its_mount() {
         let status = format!("/proc/{}/status", page_writer(&mount).unwrap());
         end(mount);
 
-        let is_alive = || fs::read_to_string(&status).is_ok_and(|it| !it.contains("zombie"));
+        let is_alive = || fs::read_to_string(&status).is_ok_and(|text| !text.contains("zombie"));
         until("the writer has exited", || (!is_alive()).then_some(()));
     }
     server.stop();

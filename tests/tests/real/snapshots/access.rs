@@ -106,7 +106,8 @@ fn revoked_right_lasts_only_in_a_snapshot_that_was_made_public() {
     site.sh(&format!("{USER} sh -c 'cmp good two/.snapshots/auto-*/dir/a'"));
 
     let doctor = || site.sh("$O doctor --json volume || :");
-    let said = until("doctor answers", || Some(doctor()).filter(|it| it.contains("are public")));
+    let said =
+        until("doctor answers", || Some(doctor()).filter(|said| said.contains("are public")));
     assert!(
         said.contains("are public: auto-") && said.contains("schedule creates public"),
         "{said}"

@@ -47,16 +47,16 @@ fn then_power_loss() -> Result<(), Violation> {
     for has_journal in [true, false] {
         for (policy, change) in CHANGES {
             for by_nfs_server in [false, true] {
-                let plan = pair(15).certain_faults(&[Fault::DiskLost]).each_mount(|it| {
-                    it.sync_policy = if by_nfs_server { SyncPolicy::None } else { policy };
+                let plan = pair(15).certain_faults(&[Fault::DiskLost]).each_mount(|mount| {
+                    mount.sync_policy = if by_nfs_server { SyncPolicy::None } else { policy };
                     if !has_journal {
-                        it.limits.journal_blocks = 0;
+                        mount.limits.journal_blocks = 0;
                     }
                 });
                 let mut stage = plan.start()?;
                 let file = stage.sync("old")?;
-                stage.world.with(WRITER, |it: &mut Platform, _| {
-                    it.plain_caller.is_nfs_server = by_nfs_server;
+                stage.world.with(WRITER, |platform: &mut Platform, _| {
+                    platform.plain_caller.is_nfs_server = by_nfs_server;
                 });
                 change(&mut stage, file)?;
                 lose_power_and_audit(&mut stage)?;
