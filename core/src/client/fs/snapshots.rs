@@ -11,7 +11,7 @@
 //!   leader frees no block of that snapshot before then.
 //! * A real entry named `.snapshots` hides the views of its directory.
 //! * A snapshot that the mount does not [show](ShownSnapshots) cannot be entered by number either.
-//! * A caller that may enter a private snapshot sees the mode [`PRIVATE_VIEWS_MODE`] on its
+//! * A caller that may enter private snapshots sees the mode [`PRIVATE_VIEWS_MODE`] on each
 //!   `.snapshots`. That caller may be a service that reads for others, and checks the modes itself.
 //! * A program in a snapshot gains no privileges: it may have a flaw that was since corrected.
 
@@ -26,8 +26,8 @@ use crate::format::snapshots::{DIRECTORY_NAME, Era, InoKind, Snapshot, VIEW_ALIG
 use crate::lock::{GROUP_KEYS, Mode};
 use crate::mutant;
 
-/// The mode that `stat` reports for a `.snapshots` in which the caller can enter a private
-/// snapshot. A kernel must not check other callers against it: they may enter the public ones.
+/// The mode that `stat` reports for a `.snapshots` in which the caller can enter private
+/// snapshots. A kernel must not check other callers against it: they may enter the public ones.
 pub const PRIVATE_VIEWS_MODE: u16 = 0o700;
 const SET_ID: u16 = 0o6000;
 
@@ -169,23 +169,23 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(PrivateSnapshotShown => return Ok(true));
         let is_shown = self.cx.shown_snapshots.includes(view);
         mutant!(HiddenSnapshotEntered => let is_shown = true);
-        Ok(match self.caller.checked {
-            _ if !is_shown => false,
-            _ if !view.is_private => true,
-            true => self.ask(Question::Administrator)? == Verdict::Yes,
-            false => self.is_root(),
-        })
+        Ok(is_shown && (!view.is_private || self.may_enter_private()?))
     }
 
-    /// Whether this is a `.snapshots` in which the caller may enter a private snapshot.
+    fn may_enter_private(&self) -> Result<bool, Stop> {
+        match self.caller.checked {
+            true => Ok(self.ask(Question::Administrator)? == Verdict::Yes),
+            false => Ok(self.is_root()),
+        }
+    }
+
+    /// Whether this is a `.snapshots` in which the caller may enter private snapshots, now or later.
+    /// A service caches the mode, so it must not change with the first of them.
     pub(super) fn leads_to_private_view(&self, ino: Ino) -> Result<bool, Stop> {
         mutant!(PrivacyNotInMode => return Ok(false));
-        let InoKind::Views(dir) = self.kind_of(ino) else { return Ok(false) };
-
-        match self.views_of(dir)?.find(|(_, view)| view.is_private) {
-            Some((_, view)) => self.may_enter(&view),
-            None => Ok(false),
-        }
+        let is_views = matches!(self.kind_of(ino), InoKind::Views(_));
+        let shows_private = self.cx.shown_snapshots == ShownSnapshots::All;
+        Ok(is_views && shows_private && self.may_enter_private()?)
     }
 
     /// The inode of a directory's `.snapshots`, while it has views.

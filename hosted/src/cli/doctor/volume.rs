@@ -118,7 +118,7 @@ fn snapshots(facts: &Facts) -> Remark {
     Level::Note.remark("snapshots", &finding, &remedy)
 }
 
-/// One private snapshot closes `.snapshots` to the users of a service that reads as root.
+/// A mount that shows private snapshots closes `.snapshots` to the users of a root service.
 fn snapdir(facts: &Facts) -> impl Iterator<Item = Remark> {
     let has_public = facts.public_snapshots.as_ref().is_some_and(|public| !public.names.is_empty());
     let exported = facts.mounts.iter().filter(move |mount| has_public && mount.has_ganesha);
@@ -126,10 +126,8 @@ fn snapdir(facts: &Facts) -> impl Iterator<Item = Remark> {
         exported.filter(|it| it.options().is_some_and(|it| it.snapshots == ShownSnapshots::All));
 
     showing_all.map(|mount| {
-        let finding = format!(
-            "nfs-ganesha exports {}, and serves no public snapshot while a private one exists.",
-            mount.path
-        );
+        let finding =
+            format!("nfs-ganesha exports {}, and serves none of its public snapshots.", mount.path);
         Level::Note.remark("snapdir", &finding, "Mount it again with `-o snapdir=public`.")
     })
 }

@@ -1,4 +1,4 @@
-//! The mode of a `.snapshots` that has private snapshots.
+//! The mode of a `.snapshots` that can have private snapshots.
 //!
 //! A service such as nfs-ganesha reads as root, and checks the modes itself for its users. So root
 //! must see a mode that closes the directory. Other users must still reach the public snapshots in

@@ -55,7 +55,7 @@ fn rules() -> Result<(), Violation> {
     let (stage, live, mut private) = (&mut pair.stage, pair.files[0].ino, spec("private"));
     call(&mut stage.world, WRITER, chmod(live, 0o4755))?;
     let snapshot = create(stage, "t")?;
-    expect_mode(stage, ".snapshots", 0o555)?;
+    expect_mode(stage, ".snapshots", 0o700)?;
     private.is_private = true;
     expect_creation(stage, &private, Ok(FreezeResult::Done))?;
     expect_mode(stage, ".snapshots", 0o700)?;
