@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * Before the kernel gets a reply, the crash state has its effect: a file that may hold a lock
-//!   or can be mapped, an inode with cached pages, a handle that caches a listing, or an inode with
-//!   a change.
+//!   or can be mapped, an open directory, an inode with cached pages, a handle that caches a
+//!   listing, or an inode with a change.
 //! * A file that can be mapped writable is added just after the reply to its open. The kernel never
 //!   releases a handle that it has not received, which would restrict the inode for ever.
 //! * A changed inode stays until the change is durable, or an fsync has reported its loss.
@@ -44,6 +44,7 @@ enum Key {
     Reader(Handle),
     Pages(Ino),
     Listing(Handle),
+    Directory(Handle),
     Changed(Ino),
 }
 
@@ -150,6 +151,11 @@ impl CrashState {
     pub(in crate::mount) fn set_listing(&self, handle: Handle, dir: Option<Ino>) {
         let record = dir.map(|dir| Record::Listing { dir, handle });
         self.with(|table| table.set(Key::Listing(handle), record));
+    }
+
+    /// Records who has opened a directory, which may lock it without a request. `None` removes it.
+    pub(in crate::mount) fn set_directory(&self, handle: Handle, opener: Option<Record>) {
+        self.with(|table| table.set(Key::Directory(handle), opener));
     }
 
     /// Records a change that has been executed.

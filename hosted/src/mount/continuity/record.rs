@@ -60,8 +60,8 @@ outrider_core::reload_records! {
         /// Bytes of an open file whose stores through a mapping are lost.
         86 => LostPages { ino: Ino, start: u64, end: u64 }
         /// The thread and the process group that have opened a directory, and whether another
-        /// host's lock has refused its own. It follows the record of the open file.
-        87 => Opener { handle: Handle, thread: u32, group: u32, is_refused: bool }
+        /// host's lock has refused its own.
+        87 => Opener { handle: Handle, dir: Ino, thread: u32, group: u32, is_refused: bool }
         /// A wait for a file lock, between two attempts. It follows the record of its call.
         88 => ParkedLock { request: (LockCommand, FileLock), id: RequestId }
     }
@@ -232,7 +232,10 @@ mod tests {
             (Record::KernelHandles { epoch: 2, serial: 3 }, &[74, 2, 3]),
             (Record::Unreported { first, bits: 3 }, &[75, 64, 3]),
             (Record::Listing { dir: ino, handle }, &[80, 5, 6]),
-            (Record::Opener { handle, thread, group: 3, is_refused: true }, &[87, 6, 7, 3, 1]),
+            (
+                Record::Opener { handle, dir: ino, thread, group: 3, is_refused: true },
+                &[87, 6, 5, 7, 3, 1],
+            ),
             (
                 waiter(Op::Read { ino, handle, at: 10, len: 11 }),
                 &[84, 8, 0, 5, 6, 10, 11, 2, 3, 4, 1, 9, 0, 1],

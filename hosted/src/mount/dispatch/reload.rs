@@ -147,7 +147,7 @@ impl Dispatcher<Handle<MountNode>> {
         self.coherence.set_crash_state(crash_state);
         let has_locks = self.client.with(|client, _| client.file_locks().next().is_some());
         self.has_locked.fetch_or(has_locks, Ordering::SeqCst);
-        self.restore_directories(&state.records);
+        self.restore_directories(&state.records, crash_state);
         for record in &state.records {
             match *record {
                 Record::LockCall { id, thread, has_signal } => {

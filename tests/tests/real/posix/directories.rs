@@ -2,6 +2,7 @@
 //!
 //! Needs root and /dev/fuse.
 
+use crate::failure::restart::crash;
 use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use rustix::fs::{Mode, OFlags, fstat, openat};
@@ -115,6 +116,29 @@ fn lock_of_a_directory_outlasts_a_reload() {
         first.unlock().unwrap();
         until("the lock has ended", || changes_under_flock(b, "-x").then_some(()));
     });
+}
+
+#[test]
+fn directory_that_was_opened_before_a_crash_is_locked_for_the_cluster() {
+    let Some(volume) = Volume::make("128M") else { return };
+    let mut server = volume.serve();
+    let (other, a) = volume.mount("one");
+    let (_crashed, b) = volume.mount("two");
+    fs::create_dir(a.join("db")).unwrap();
+    let opened = File::open(b.join("db")).unwrap();
+    assert!(crash(&b));
+
+    let first = locked(&a.join("db"));
+    fs::write(a.join("db/pid"), "first").unwrap();
+    opened.try_lock().unwrap();
+    assert!(is_refused(&b.join("db/pid")));
+
+    drop((first, opened));
+    let (follower, _) = volume.mount("two");
+    follower.stop();
+    other.stop();
+    server.stop();
+    volume.check();
 }
 
 /// A process that works in this directory, and a function that shows where that is.

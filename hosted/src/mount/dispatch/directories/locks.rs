@@ -15,7 +15,7 @@ use super::holders::{self, Holder};
 use super::open::{Candidate, Change, LockState, Sender};
 use super::{Job, Run};
 use crate::fuse::{Buffer, Replies};
-use crate::mount::continuity::{Record, Usage};
+use crate::mount::continuity::{CrashState, Record, Usage};
 use crate::mount::dispatch::{Client, ClientHandle, Dispatcher};
 use crate::sync::locked;
 use crate::sys::log::warn;
@@ -69,25 +69,31 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     /// Takes over the directories that an earlier process has opened, and their locks.
-    pub(in crate::mount::dispatch) fn restore_directories(&self, records: &[Record]) {
+    pub(in crate::mount::dispatch) fn restore_directories(
+        &self,
+        records: &[Record],
+        crash_state: &CrashState,
+    ) {
         let locks = self.client.with(|client, _| client.file_locks());
-        let mut openers = BTreeMap::new();
+        let mut directories = BTreeMap::new();
         for record in records {
-            if let Record::Opener { handle, thread, group, is_refused } = *record {
-                openers.insert(handle, (Sender { thread, group }, is_refused));
+            match *record {
+                Record::Opener { handle, dir, thread, group, is_refused } => {
+                    directories.insert(handle, (dir, Sender { thread, group }, is_refused));
+                }
+                // The state that version 0.6 saves has no openers.
+                Record::OpenFile { handle, file } if Usage::of(handle) == Usage::List => {
+                    directories.entry(handle).or_insert((file.ino, Sender::default(), false));
+                }
+                _ => {}
             }
         }
 
         let mut open = locked(&self.directories.open);
-        for record in records {
-            let Record::OpenFile { handle, file } = *record else { continue };
-            if Usage::of(handle) != Usage::List {
-                continue;
-            }
-
-            let (opener, is_refused) = openers.get(&handle).copied().unwrap_or_default();
-            open.open(Instant::now(), handle, file.ino, opener);
-            let is_its = |lock: &&FileLock| (lock.file.ino, lock.owner.id) == (file.ino, handle.0);
+        open.crash_state = crash_state.clone();
+        for (handle, (dir, opener, is_refused)) in directories {
+            open.open(Instant::now(), handle, dir, opener);
+            let is_its = |lock: &&FileLock| (lock.file.ino, lock.owner.id) == (dir, handle.0);
             if let Some(lock) = locks.iter().find(is_its) {
                 // The next look finds its descriptor.
                 open.set_lock(handle, LockState::Held(FileLock { handle: handle.0, ..*lock }, 0));

@@ -12,7 +12,7 @@
 //! * While the cluster has a handle's lock, nothing causes a look. While it refuses that, all does.
 
 use super::PAUSE_FACTOR;
-use crate::mount::continuity::Record;
+use crate::mount::continuity::{CrashState, Record};
 use outrider_core::client::op::Handle;
 use outrider_core::file_locks::FileLock;
 use outrider_core::format::Ino;
@@ -79,6 +79,12 @@ impl OpenDir {
         Candidate { handle, ino: self.ino, opener: self.opener.thread, lock: self.lock }
     }
 
+    fn record(&self, handle: Handle) -> Record {
+        let Sender { thread, group } = self.opener;
+        let is_refused = self.lock == LockState::Refused;
+        Record::Opener { handle, dir: self.ino, thread, group, is_refused }
+    }
+
     /// Counts a change that concerns it. Returns whether a look is due.
     fn count(&mut self, now: Instant, change: &Change) -> bool {
         if !(self.is_listed && change.is_removal) {
@@ -96,6 +102,7 @@ pub(super) struct OpenDirs {
     by_group: BTreeSet<(u32, Handle)>,
     /// For each opener, when its looks so far will have had their pause.
     paid_until: BTreeMap<u32, Instant>,
+    pub(super) crash_state: CrashState,
 }
 
 impl OpenDirs {
@@ -114,6 +121,7 @@ impl OpenDirs {
             last_look: now,
             lock: LockState::NotSeen,
         };
+        self.crash_state.set_directory(handle, Some(dir.record(handle)));
         self.handles.insert(handle, dir);
         self.by_directory.insert((ino, handle));
         self.by_group.insert((opener.group, handle));
@@ -125,6 +133,7 @@ impl OpenDirs {
 
     pub(super) fn close(&mut self, handle: Handle) {
         let Some(dir) = self.handles.remove(&handle) else { return };
+        self.crash_state.set_directory(handle, None);
         self.by_directory.remove(&(dir.ino, handle));
         self.by_group.remove(&(dir.opener.group, handle));
 
@@ -208,11 +217,7 @@ impl OpenDirs {
     }
 
     pub(super) fn save(&self, records: &mut Vec<Record>) {
-        for (&handle, OpenDir { opener, lock, .. }) in &self.handles {
-            let Sender { thread, group } = *opener;
-            let is_refused = *lock == LockState::Refused;
-            records.push(Record::Opener { handle, thread, group, is_refused });
-        }
+        records.extend(self.handles.iter().map(|(handle, dir)| dir.record(*handle)));
     }
 
     /// The locks that the cluster has, with their descriptors.
