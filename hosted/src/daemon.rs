@@ -12,3 +12,4 @@ pub(crate) mod shutdown;
 pub(crate) mod superblock;
 pub(crate) mod syncfs;
 pub(crate) mod watchdog;
+mod withheld;

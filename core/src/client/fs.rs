@@ -85,6 +85,7 @@ mod task;
 mod unchanged;
 mod unsharing;
 mod versions;
+mod withheld;
 mod xattrs;
 
 pub use changes::change_needs;
@@ -127,6 +128,7 @@ use table::Table;
 use task::{AncestorWalk, Loading, Purpose, RenamePair, TransferState, ZeroStage};
 use unchanged::Unchanged;
 use unsharing::{UnsharePauses, Unsharing};
+use withheld::Withheld;
 
 /// The root directory.
 pub const ROOT: Ino = Ino(1);
@@ -317,6 +319,7 @@ pub struct Fs<'m> {
     checksums: Checksums<'m>,
     /// The bad data that the leader has yet to list.
     pub(super) bad_data: Unreported,
+    pub(super) withheld: Withheld,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
 }
@@ -350,6 +353,7 @@ impl<'m> Fs<'m> {
             pending: Pending::default(),
             checksums: Checksums::carve(arena, limits.handles)?,
             bad_data: Unreported::default(),
+            withheld: Withheld::default(),
             needed_for_data: 0,
         })
     }
@@ -525,6 +529,7 @@ impl<'m> Fs<'m> {
         self.table.inherit(&earlier.table);
         self.checksums.inherit(&earlier.checksums);
         self.bad_data.clone_from(&earlier.bad_data);
+        self.withheld.clone_from(&earlier.withheld);
     }
 
     /// A limit that was reached since the last call.

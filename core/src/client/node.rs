@@ -61,6 +61,7 @@
 //!   transactions are empty ones, which advance its sequence number.
 
 use crate::arena::Arena;
+use crate::format::bad_data::BadRanges;
 use crate::mutant;
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
 use activity::Profile;
@@ -263,6 +264,11 @@ impl<'m> Mount<'m> {
                 LocalServer::start(now, volume, &mut self.statfs, &mut self.engine, &mut self.link);
         }
         self.serverless.is_some()
+    }
+
+    /// Fails the reads of the data in these entries, instead of those given before.
+    pub fn withhold(&mut self, entries: &BadRanges) {
+        self.engine.fs.withheld.entries.clone_from(entries);
     }
 
     /// Whether the mount executes operations, ignoring the lease.

@@ -48,7 +48,7 @@ pub enum Fault {
     /// The entry has no blocks, and stands for ranges that found no room.
     More = 3,
     /// A replica has had no good copy, or no checksum has told which of two copies is right. The
-    /// blocks can be read.
+    /// device can read the blocks, but mounts withhold them.
     Doubtful = 4,
 }
 
@@ -150,6 +150,19 @@ impl<const N: usize> BadRanges<N> {
     #[must_use]
     pub fn all(&self) -> &[BadRange] {
         &self.0
+    }
+
+    /// The doubtful entries, and those that stand for more bad data in their files.
+    #[must_use]
+    pub fn doubtful(&self) -> BadRanges<N> {
+        let is_doubtful = |entry: &BadRange| entry.fault == Fault::Doubtful;
+        let has_doubtful = |ino| self.0.iter().any(|entry| entry.ino == ino && is_doubtful(entry));
+
+        let mut entries = self.clone();
+        entries.0.retain(|entry| {
+            is_doubtful(entry) || entry.fault == Fault::More && has_doubtful(entry.ino)
+        });
+        entries
     }
 
     /// Replaces the entries with the first `N` of these.

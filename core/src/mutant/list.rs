@@ -397,8 +397,8 @@ with_paged_read_mutants! {
     FailedReadaheadUsed,
     /// A read of several ranges succeeds although one of them has failed.
     FailedRangeIgnored,
-    /// A mount of a replica returns the blocks that the replica lists as bad.
-    KnownBadBlockRead,
+    /// A mount returns data that a replica has found bad or doubtful.
+    WithheldDataRead,
     /// A second host uses a disk through a layer that keeps state.
     SecondHostOnLayer,
     /// A lock is released while the zeros of a failed request are still in write-behind.

@@ -213,6 +213,11 @@ pub(crate) fn run_checked(
         let connected = move || node.with(|client, _| client.leader());
         incident_reporter::start(device, config.volume, connected).map_err(failed)?;
     }
+    if !options.serverless && options.verify {
+        let node = node.clone();
+        let update = move |entries: &_| _ = node.with(|client, _| client.withhold(entries));
+        super::withheld::follow(device, update).map_err(failed)?;
+    }
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     requests.fail_offline(config.options.fails_offline);
     requests.clone_copies(config.options.clones_copies);

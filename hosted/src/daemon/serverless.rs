@@ -12,15 +12,13 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
-use crate::volume::replica::{bad_blocks, explain, find_unless_volume, other_owner};
-use outrider_api::command;
+use crate::volume::replica::{explain, find_unless_volume, other_owner};
 use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::log;
 use outrider_repair::SharedOverlay;
 use outrider_repair::replica::Error;
-use rangemap::RangeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -42,30 +40,6 @@ pub(crate) fn check_replica_owner(path: &Path) -> Result<(), Failure> {
          there, or stop its timer and add -o anyowner. A copy of the device needs only that option",
         path.display()
     )))
-}
-
-/// The data blocks that a mount must not return, if the device is a replica. Its checksums do not
-/// tell them all: they may have none, or be zeros that stand in for unreadable blocks.
-pub(crate) fn known_bad_blocks(path: &Path) -> Result<RangeSet<u64>, Failure> {
-    if find_unless_volume(path)?.is_none() {
-        return Ok(RangeSet::new());
-    }
-
-    let name = path.display();
-    let blocks = bad_blocks(path)?.ok_or_else(|| {
-        Failure::new(format!(
-            "{name} has more bad data than it can list, so any file may be wrong; to read it all \
-             the same, add -o noverify"
-        ))
-    })?;
-    if !blocks.is_empty() {
-        log::warn(&format!(
-            "some files have bad or doubtful data, which gives EIO without -o noverify; {status} \
-             names them",
-            status = command!("outrider replica status {}", path)
-        ));
-    }
-    Ok(blocks)
 }
 
 /// Reads the root, and the journals that are not replayed yet. `overlay` has a planned repair.

@@ -15,6 +15,7 @@ use super::search::replica_bytes;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
 use outrider_api::command;
+use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
@@ -22,7 +23,6 @@ use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{is_local_file, machine};
 use outrider_repair::replica::{Error, Files, Listing, Owner, Replica, State};
-use rangemap::RangeSet;
 use std::fs::File;
 use std::path::Path;
 
@@ -36,6 +36,8 @@ pub(crate) struct Found {
     pub(crate) root: Option<Root>,
     /// The files with bad data, unless their snapshots' metadata is lost.
     pub(crate) bad_files: Option<Files>,
+    /// The entries for that data.
+    pub(crate) bad_data: BadRanges,
 }
 
 /// Reads a replica without a lock. `None` if the device is none.
@@ -49,17 +51,11 @@ pub(crate) fn find(path: &Path) -> Result<Option<Found>, Failure> {
             listing: it.listing(),
             root: it.root(),
             bad_files: it.bad_files().ok(),
+            bad_data: it.bad_data(),
         }))
     };
     // An update may write one copy of the state after the other, each while it is read.
     read().or_else(|_: Error| read()).map_err(|error| explain(path, &error))
-}
-
-/// The [bad blocks](Replica::bad_blocks) of a replica. `None` if its list does not have them all.
-pub(crate) fn bad_blocks(path: &Path) -> Result<Option<RangeSet<u64>>, Failure> {
-    let mut device = DirectDevice::of_replica(path, Access::ReadOnly)?;
-    let replica = Replica::open(&mut device).map_err(|error| explain(path, &error))?;
-    Ok(replica.ok_or_else(|| no_replica(path))?.bad_blocks())
 }
 
 /// The same for a device that may hold a volume instead, which then has precedence.

@@ -493,7 +493,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         OlderMountsTrusted => Core("trust_in_older_mounts_is_caught"),
         ReclaimUnnoticed | ReclaimTestedBeforeCopy => Script(unchanged::RANDOM),
         ReclaimableOutlivesWrite => Hosted("reclaimable_block_that_outlives_a_write_is_caught"),
-        KnownBadBlockRead => Hosted("read_of_a_known_bad_block_is_caught"),
+        WithheldDataRead => Script(bad_data::WITHHELD),
         SecondHostOnLayer => Hosted("second_host_on_a_layer_is_caught"),
         FailedRangeIgnored => Hosted("ignored_range_is_caught"),
         TransferOutlivesLease => Hosted("write_after_the_lease_is_caught"),

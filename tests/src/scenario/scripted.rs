@@ -196,6 +196,7 @@ pub const ALL: &[Script] = &[
     bad_copies::SOUND_COPY,
     bad_copies::ADDED,
     bad_data::STAYS_DETECTED,
+    bad_data::WITHHELD,
     bad_data::APPENDED,
     bad_data::LAST_UNIT,
     bad_data::STAGED,

@@ -267,7 +267,20 @@ fn known_bad_data_without_a_checksum_is_read_only_with_noverify() {
         cat view/b 2>&1 >/dev/null | grep 'Input/output error'";
     with_mounted(dir, "snapshot replica", script);
     with_mounted(dir, "snapshot,noverify replica", "cmp good view/b");
-    site.finish();
+
+    let port = site.volume.address(0).unwrap().unwrap().port();
+    let volume = site.finish();
+    sh(volume.dir(), &format!("$O replica promote replica -Q 0,localhost,{port}"));
+    let withheld = format!(
+        "{script}
+        cat view/.snapshots/*/b 2>&1 >/dev/null | grep 'Input/output error'
+        cp view/b view/copy 2>&1 | grep 'Input/output error'
+        printf x | dd of=view/b bs=1 seek=1048577 conv=notrunc 2>&1 | grep 'Input/output error'"
+    );
+    let accepted = "$O bad-data accept view view/b
+        timeout 30 sh -c 'until cmp -s good view/b; do sleep 0.1; done'
+        $O status view | grep healthy";
+    with_mounted(volume.dir(), "quorum_slot_nr=0 replica", &format!("{withheld}; {accepted}"));
 }
 
 /// Runs a script while `view` is mounted with these options and this device.

@@ -109,6 +109,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_both(op.source, (twin, mode), op.ino)?;
         let (out, mut into) = (self.file(op.source)?, self.end_truncation(op.ino)?);
         let len = length(op, &out, &into)?;
+        self.refuse_withheld(op.source, op.from..op.from + len)?;
         // A restore from a snapshot shares at any size, since the blocks are shared already.
         let prefers_copy = match twin == op.source {
             true => out.size < COPY_BYTES_MIN,

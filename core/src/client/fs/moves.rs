@@ -219,6 +219,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn check_route(&mut self, route: &Route) -> Result<(), Stop> {
+        let bytes = route.from * BLOCK..(route.from + route.blocks).saturating_mul(BLOCK);
+        self.refuse_withheld(route.source, bytes)?;
+
         while self.task.archive().checked < route.blocks {
             let checked = self.task.archive().checked;
             let (at, len) = self.piece(route, checked)?;

@@ -250,6 +250,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(CopiedBytesZeroed => let copies = false);
         let old = extent.mapping.blkno().filter(|_| copies);
         let from = old.map(|old| old.plus(first.0 - extent.first().0));
+        for edge in [bytes.start, bytes.end] {
+            if !edge.is_multiple_of(BLOCK) {
+                self.refuse_withheld(ino, edge..edge + 1)?;
+            }
+        }
 
         self.fs.redirects.0.push(Redirect { op: self.cx.op, first, from, to }).expect("not full");
         self.cx.blocks.set_aside(to);

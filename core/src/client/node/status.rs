@@ -3,6 +3,7 @@
 use super::counters::Counters;
 use super::refusal::Refusal;
 use super::slots::{Park, Stage};
+use super::trouble::BAD_READ_TTL;
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
 use crate::client::items::key::key_bytes;
@@ -68,7 +69,9 @@ impl Mount<'_> {
     /// of its own, which would outlast the remedy.
     #[must_use]
     pub fn is_reporting_bad_read(&self, now: Instant) -> bool {
-        self.engine.fs.bad_data.first().is_some() || self.trouble.has_bad_read(now)
+        let fs = &self.engine.fs;
+        let has_withheld = fs.withheld.refused_at.is_some_and(|at| now.since(at) < BAD_READ_TTL);
+        has_withheld || fs.bad_data.first().is_some() || self.trouble.has_bad_read(now)
     }
 
     /// The leader with which the client has a session.

@@ -41,7 +41,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(5);
 const REFUSALS_TTL: Duration = Duration::from_secs(90);
 
 /// A call that fails this soon after a bad read is taken to have failed by it.
-const BAD_READ_TTL: Duration = Duration::from_secs(5);
+pub(super) const BAD_READ_TTL: Duration = Duration::from_secs(5);
 
 /// A series of calls that have failed for lack of space.
 struct Refusals {

@@ -190,15 +190,8 @@ impl Annex {
             all.insert(BadRange { fault, ..*entry });
         }
 
-        let of_source = self.source.bad_data.all();
-        let is_doubtful =
-            |ino| of_source.iter().any(|entry| (entry.ino, entry.fault) == (ino, Fault::Doubtful));
-        for entry in of_source {
-            if entry.fault == Fault::Doubtful
-                || entry.fault == Fault::More && is_doubtful(entry.ino)
-            {
-                all.insert(*entry);
-            }
+        for entry in self.source.bad_data.doubtful().all() {
+            all.insert(*entry);
         }
         all
     }

@@ -266,34 +266,6 @@ impl<'d> Items<'d> {
         Ok(found)
     }
 
-    /// The blocks of these entries that their files have in a snapshot. An entry without blocks
-    /// stands for all of its file.
-    pub(super) fn listed_blocks(
-        &self,
-        snapshot: &Snapshot,
-        entries: &[BadRange],
-    ) -> Result<Blocks, Error> {
-        let manifest = self.tables(snapshot)?.manifest;
-        let mut found = Blocks::new();
-
-        for entry in entries {
-            let listed = if entry.blocks == 0 { 0..u64::MAX } else { blocks_of(entry) };
-            let keys = Key::extent(entry.ino, entry.first)..=Key::extent(entry.ino, FileBlock::MAX);
-            manifest.find(keys, &|blkno| self.read(blkno), |key, value| {
-                let mapped = self.mapped(key, value)?;
-                let all = range(mapped.blocks);
-                let common = all.start.max(listed.start)..all.end.min(listed.end);
-                if !common.is_empty() {
-                    found.insert(common);
-                }
-
-                let is_past_entry = entry.blocks > 0 && mapped.first >= entry.end();
-                is_past_entry.then_some(())
-            })?;
-        }
-        Ok(found)
-    }
-
     /// Whether the entry's file has any of its blocks. An entry without blocks stands for all.
     fn maps(&self, manifest: &Manifest, entry: &BadRange) -> Result<bool, Error> {
         let keys = Key::extent(entry.ino, entry.first)..=Key::extent(entry.ino, FileBlock::MAX);

@@ -13,11 +13,11 @@
 use super::annex::SourceAdmin;
 use super::disk::{Disk, SIZE_BLKNO};
 use super::error::{Error, Files};
-use super::items::{Items, blocks_of};
+use super::items::Items;
 use super::message::{Listing, key_hash};
 use super::state::{State, put_text};
 use crate::read::device::{Device, read_one};
-use outrider_core::format::bad_data::{BadRange, Fault};
+use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::head::{self, HEAD_BLKNOS};
 use outrider_core::format::layout::{
@@ -29,7 +29,7 @@ use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, marker};
 use outrider_core::mutant;
-use rangemap::RangeSet;
+
 use std::slice::from_ref;
 
 /// The host that updates a replica.
@@ -260,29 +260,10 @@ impl<'d> Replica<'d> {
         Ok(files)
     }
 
-    /// The blocks of the listed snapshots that are known to be bad or doubtful. Of a file with more
-    /// bad ranges than the list takes, all blocks count. `None` if the list lacks whole files.
+    /// The data of the listed snapshots that is known to be bad or doubtful.
     #[must_use]
-    pub fn bad_blocks(&self) -> Option<RangeSet<u64>> {
-        let entries = self.state.annex.bad_data();
-        if entries.all().contains(&BadRange::MORE_FILES) {
-            return None;
-        }
-
-        let items = self.items();
-        let mut blocks = RangeSet::new();
-        for snapshot in self.state.listed.iter().filter(|_| !entries.all().is_empty()) {
-            match items.listed_blocks(snapshot, entries.all()) {
-                Ok(found) => blocks.extend(found),
-                // A mount may still read the files of this snapshot whose metadata is intact.
-                Err(_) => {
-                    blocks.extend(
-                        entries.all().iter().map(blocks_of).filter(|range| !range.is_empty()),
-                    );
-                }
-            }
-        }
-        Some(blocks)
+    pub fn bad_data(&self) -> BadRanges {
+        self.state.annex.bad_data()
     }
 
     pub(super) fn items(&self) -> Items<'d> {

@@ -21,6 +21,7 @@ use crate::volume::slot_writer::record_names;
 use crate::volume::tag::twins;
 use clap::Args;
 use outrider_api::plural::plural;
+use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Changes;
 use outrider_hosted::platform::disk::Access;
@@ -190,6 +191,14 @@ fn accept(options: &Options, found: &Found, report: &Report) -> Result<(), Failu
     if report.missing_blocks > 0 {
         let what = outrider_repair::Error::TooFull { missing: report.missing_blocks };
         log::warn(&format!("{what}; delete snapshots, or enlarge it with outrider resize"));
+    }
+    if !options.accept_loss && found.bad_data.all().contains(&BadRange::MORE_FILES) {
+        return Err(Failure::new(format!(
+            "{} has more bad data than it can list, so any file may read wrong, and it stays a \
+             replica; if its source still runs, use outrider replica verify --fix. Otherwise add \
+             --accept-loss",
+            path.display()
+        )));
     }
     if report.has_loss() && !options.accept_loss {
         return Err(Failure::new(format!(

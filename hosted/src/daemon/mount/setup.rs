@@ -3,6 +3,7 @@
 use super::{Config, Requests, source};
 use crate::daemon::serverless;
 use crate::daemon::superblock::Handler;
+use crate::daemon::withheld;
 use crate::failure::Failure;
 use crate::volume::closed;
 use crate::volume::device::{DeviceReader, mount_error, system_error};
@@ -75,11 +76,15 @@ pub(super) fn build_node(
     let data = DataDevice::open(path, access, cache_bytes)
         .map_err(failed)?
         .with_write_behind(write_behind);
-    let mut data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
-    if config.options.serverless && config.options.verify && config.overlay.is_none() {
-        data = data.with_bad_blocks(serverless::known_bad_blocks(path)?);
-    }
+    let data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
+    if config.options.verify {
+        let entries = match config.options.serverless && config.overlay.is_none() {
+            true => withheld::of_unserved(path)?,
+            false => withheld::of_volume(path).unwrap_or_default(),
+        };
+        pump.node_mut().withhold(&entries);
+    }
     if config.options.serverless {
         let mut snapshot = serverless::read(path, config.volume, config.overlay)?;
         if config.options.verify {

@@ -27,7 +27,6 @@ use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use outrider_repair::SharedOverlay;
 use partial::OldBlocks;
-use rangemap::RangeSet;
 use rustix::io::{Errno, pwritev};
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -61,8 +60,6 @@ pub struct DataDevice {
     memory: Memory,
     batches: BatchReader,
     overlay: Option<Arc<SharedOverlay>>,
-    /// The blocks whose reads fail, although the device may return them.
-    bad_blocks: RangeSet<u64>,
     barrier: Arc<WriteBarrier>,
     /// Set once writes may go through io_uring.
     pub(in crate::mount) async_writer: OnceLock<Arc<AsyncWriter>>,
@@ -116,7 +113,6 @@ impl DataDevice {
             memory: Memory::default(),
             batches: BatchReader::default(),
             overlay: None,
-            bad_blocks: RangeSet::new(),
             barrier: Arc::default(),
             async_writer: OnceLock::new(),
         })
@@ -126,12 +122,6 @@ impl DataDevice {
     #[must_use]
     pub fn with_overlay(self, overlay: Option<Arc<SharedOverlay>>) -> DataDevice {
         DataDevice { overlay, ..self }
-    }
-
-    /// Fails each read of these blocks. Only for a read-only mount.
-    #[must_use]
-    pub fn with_bad_blocks(self, bad_blocks: RangeSet<u64>) -> DataDevice {
-        DataDevice { bad_blocks, ..self }
     }
 
     /// Sends its writes through the barrier of the mount's other handle on the device.
@@ -148,13 +138,7 @@ impl DataDevice {
 
     /// Whether any of these blocks must not be read from the device.
     fn is_masked(&self, blknos: Range<u64>) -> bool {
-        self.has_bad_block(&blknos)
-            || self.overlay.as_ref().is_some_and(|overlay| overlay.overlaps(blknos))
-    }
-
-    fn has_bad_block(&self, blknos: &Range<u64>) -> bool {
-        mutant!(KnownBadBlockRead => return false);
-        self.bad_blocks.overlaps(blknos)
+        self.overlay.as_ref().is_some_and(|overlay| overlay.overlaps(blknos))
     }
 
     /// Enables write-behind. All of the mount's handles on the device must share this state.
@@ -187,10 +171,6 @@ impl DataDevice {
 
     fn read_blocks(&self, block: BlockNo, bytes: &mut [u8]) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
-        if self.has_bad_block(&(block.0..block.0 + bytes.len().div_ceil(BLOCK) as u64)) {
-            return Err(IoError::Device);
-        }
-
         let read = match &self.overlay {
             Some(overlay) => overlay.read(&self.file, block, bytes),
             None => self.file.read_exact_at(bytes, at),
@@ -510,26 +490,6 @@ mod tests {
         device.file.set_len(14 * BLOCK as u64).unwrap();
         let transfer = uncached(&io_ranges(&[2; 8], 0, 8 * BLOCK as u64));
         device.read(&transfer, 0, &mut Buffer::new(8 * BLOCK), Caller)
-    }
-
-    /// Reads so many ranges, of which the fourth is known to be bad.
-    fn read_with_bad_block(ranges: usize) -> Result<(), IoError> {
-        let (device, _dir) = device();
-        let device = device.with_bad_blocks(std::iter::once(6..7).collect());
-        let transfer = uncached(&io_ranges(&[2; 8], 0, (ranges * BLOCK) as u64));
-        device.read(&transfer, 0, &mut Buffer::new(8 * BLOCK), Caller)
-    }
-
-    #[test]
-    fn known_bad_block_fails_only_its_transfer() {
-        assert_eq!([3, 4].map(read_with_bad_block), [Ok(()), Err(IoError::Device)]);
-    }
-
-    #[cfg(debug_assertions)]
-    #[test]
-    fn read_of_a_known_bad_block_is_caught() {
-        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::KnownBadBlockRead));
-        assert!(read_with_bad_block(4).is_ok());
     }
 
     #[test]

@@ -20,8 +20,9 @@ use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::BlockNo;
 use outrider_core::format::admin_block::AdminState;
-use outrider_core::format::bad_data::Fault;
+use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::checksums::Unit;
+use outrider_core::format::key::FileBlock;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::slot_copies::SlotCopies;
 
@@ -29,6 +30,14 @@ impl Pair {
     /// Corrupts the block with this byte of the first file.
     fn corrupt(&mut self, at: u64) -> Result<BlockNo, Violation> {
         self.blkno(at).inspect(|blkno| self.flip(*blkno))
+    }
+
+    fn withhold(&mut self, entries: &[BadRange]) {
+        let mut list = BadRanges::default();
+        for entry in entries {
+            list.insert(*entry);
+        }
+        self.stage.world.with(WRITER, |at: &mut Platform, _| at.mount.withhold(&list));
     }
 
     fn fails(&mut self, op: &Op) -> Result<(), Violation> {
@@ -98,6 +107,33 @@ fn stays_detected() -> Result<(), Violation> {
         pair.compare()?;
     }
     Ok(())
+}
+
+/// Doubtful data fails no checksum. It reaches no program and no other file, until it is accepted.
+pub const WITHHELD: Script = Script { name: "a mount withholds doubtful data", run: withheld };
+
+fn withheld() -> Result<(), Violation> {
+    let mut pair = Pair::on(plan().start()?, Unit::Small)?;
+    pair.run(&[Write(0, LARGE), Commit])?;
+    let [file @ File { ino, .. }, other] = pair.files;
+    let blkno = pair.blkno(BLOCK)?;
+    let entry = BadRange { ino, first: FileBlock(1), blkno, blocks: 1, fault: Fault::Doubtful };
+    pair.withhold(&[entry]);
+
+    let doubtful = blocks(1, 1);
+    pair.fails(&read_op(file, doubtful))?;
+    pair.fails(&clone_op(file, other, CloneMode::Whole))?;
+    let moved = ArchiveOp::Move { source: ino, range: doubtful, ino: other.ino, to: 0 };
+    pair.fails(&Op::Archive(moved))?;
+    for sound in [blocks(0, 1), blocks(2, 1)] {
+        pair.stage.answers(WRITER, &read_op(file, sound), Ok(Reply::Count(BLOCK as u32)))?;
+    }
+
+    // These entries are those of a former owner of the block, and of a former block of the file.
+    let of_other_file = BadRange { ino: other.ino, ..entry };
+    let of_other_block = BadRange { blkno: blkno.plus(1000), ..entry };
+    pair.withhold(&[of_other_file, of_other_block]);
+    pair.stage.answers(WRITER, &read_op(file, doubtful), Ok(Reply::Count(BLOCK as u32)))
 }
 
 /// A faulty path returns a wrong bit of the last block. An append fails, and stores nothing.

@@ -107,6 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             readable => readable.unwrap_or(Ok(end))?,
         };
+        self.refuse_withheld(ino, from..end)?;
         let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
         let widen =
             |bytes: Range<u64>| unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)));

@@ -34,6 +34,7 @@ impl Fs<'_> {
             pending: _,
             checksums: _,
             bad_data: _,
+            withheld: _,
             needed_for_data: _,
         } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });
