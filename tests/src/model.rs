@@ -24,7 +24,6 @@ use std::ops::Range;
 mod content;
 pub mod host;
 pub mod kernel;
-pub mod mount_ops;
 pub mod script;
 pub mod walk;
 

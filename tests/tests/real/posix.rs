@@ -7,6 +7,7 @@ pub(crate) mod copies;
 pub(crate) mod directories;
 pub(crate) mod errno_effects;
 pub(crate) mod file_locks;
+pub(crate) mod files;
 pub(crate) mod handles;
 pub(crate) mod limits;
 pub(crate) mod permissions;
