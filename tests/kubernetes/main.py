@@ -27,7 +27,7 @@ def parse() -> argparse.Namespace:
     add("--keep", action="store_true", help="stay until Ctrl-C")
     add("--minutes", type=int, required=True, help="the duration of `faults`")
     add("--image", type=Path, required=True, help="the driver's OCI archive")
-    add("--old", nargs=2, action="append", default=[], help="a release's commit and its archive")
+    add("--old", nargs=2, help="the previous release's commit and its archive")
     add("--snapshot-crds", type=Path, metavar="DIR", help="the CRDs of VolumeSnapshots")
     add("--directory", type=Path, required=True, help="for the tools, the state and the logs")
     add("--inside", action="store_true", help=argparse.SUPPRESS)
@@ -46,7 +46,9 @@ def run_checks(options: argparse.Namespace) -> int:
     names = options.checks or ([] if options.keep else list(CHECKS))
     cluster, status = Cluster(options.directory / "state", options.directory), 0
     release = Release(cluster, images.build(options.image, cluster.state), options.minutes)
-    release.old = dict(images.add_old(Path(at), it, cluster.state) for it, at in options.old)
+    if options.old:
+        commit, archive = options.old
+        release.old = images.add_old(Path(archive), commit, cluster.state)
     release.snapshot_crds = options.snapshot_crds
     try:
         cluster.start()

@@ -1,7 +1,7 @@
 """The Helm release `outrider` and its volume, as the checks pass them on to each other."""
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import api
@@ -67,7 +67,7 @@ class Release:
     # The duration of the check `faults`.
     minutes: int
     # The files of earlier releases by their images, if a check needs them.
-    old: dict[str, Path] = field(default_factory=dict)
+    old: tuple[str, Path] | None = None
     # The directory with the CRDs of VolumeSnapshots, if the caller has one.
     snapshot_crds: Path | None = None
 
@@ -107,7 +107,7 @@ class Release:
 
     def wait_running(self, image: str) -> None:
         """Waits until every mount and server runs the image's program."""
-        program = (self.images.get(image) or self.old[image] / "usr/bin/outrider").read_bytes()
+        program = self.images[image].read_bytes()
 
         def runs_it(node: Node, command: str) -> bool:
             found = node.processes("outrider", command)

@@ -5,11 +5,9 @@ All resources are released when a `with` block ends.
 """
 
 import contextlib
-import fcntl
 import json
 import os
 import signal
-import struct
 import subprocess
 import sys
 import time
@@ -20,7 +18,6 @@ OUTRIDER = os.environ.get("OUTRIDER", "outrider")
 MANIFEST = Path(__file__).resolve().parents[2] / "Cargo.toml"
 CARGO_RUN = ["cargo", "run", "--quiet", f"--manifest-path={MANIFEST}", "--bin=hosts", "--"]
 HOSTS = [os.environ["HOSTS"]] if "HOSTS" in os.environ else CARGO_RUN
-LOOP_SET_STATUS64, LOOP_GET_STATUS64, SIZE_LIMIT_AT = 0x4C04, 0x4C05, 32
 
 
 def run(*command: object, **how: Any) -> str:
@@ -96,18 +93,6 @@ class Host:
     def lose_power(self) -> None:
         """Kills all its processes, so that the exit is not reported."""
         self.request("lose-power")
-
-    def plug_network(self, is_plugged: bool) -> None:
-        """Disconnects or reconnects its network."""
-        self.request("plug" if is_plugged else "unplug")
-
-    def plug_device(self, is_plugged: bool) -> None:
-        """Makes all its reads and writes fail, or work again."""
-        with open(self.device, "rb") as device:
-            status = bytearray(232)
-            fcntl.ioctl(device, LOOP_GET_STATUS64, status)
-            struct.pack_into("<Q", status, SIZE_LIMIT_AT, 0 if is_plugged else 512)
-            fcntl.ioctl(device, LOOP_SET_STATUS64, status)
 
 
 class Volume(contextlib.ExitStack):

@@ -1,9 +1,8 @@
 """Administers volumes under a checked load, and prints each command with its output and time.
 
-    online.py [transcript] [servers] [sizes] [freeze] [image] [old]
+    online.py [transcript] [servers] [sizes] [freeze] [image]
 
-The default is all. `image` needs the server image in $IMAGE. `old` makes its volumes with each
-program in $OLD, separated by spaces, or else with `mkfs --compat 0.1`.
+The default is all. `image` needs the server image in $IMAGE.
 """
 
 import contextlib
@@ -21,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from signal import SIGTERM
 
-from hosts import OUTRIDER, Cluster, Host, run, until
+from hosts import Cluster, Host, run, until
 
 MIB = 1 << 20
 FILES = 16
@@ -280,21 +279,7 @@ def image() -> None:
         fill_and_grow(cluster, loads, 1024)
 
 
-def old() -> None:
-    """Grows full volumes of the released formats, and gives them quotas."""
-    makers = [[program] for program in os.environ.get("OLD", "").split()]
-    for mkfs in makers or [[OUTRIDER, "--compat", "0.1"]]:
-        print("a volume made by", *mkfs)
-        with Cluster(2, 2, 256, mkfs=mkfs) as cluster, loaded(cluster) as loads:
-            first = cluster.mounts[0]
-            show(first, "enable", "settings", first.at)
-            fill_and_grow(cluster, loads, 1024)
-            show(first, "enable", "quotas", first.at)
-            show(first, "quota", "scan", first.at)
-            show(first, "quota", "list", first.at)
-
-
-PARTS = {part.__name__: part for part in (transcript, servers, sizes, freeze, image, old)}
+PARTS = {part.__name__: part for part in (transcript, servers, sizes, freeze, image)}
 
 if __name__ == "__main__":
     if not set(sys.argv[1:]) <= set(PARTS):

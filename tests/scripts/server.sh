@@ -1,7 +1,7 @@
 #!/bin/sh
 # The server's CPU time per transaction and per lock message.
 #
-#   cargo xtask bench server
+#   cargo xtask bench image
 #
 # FILES   files that one mount makes durable one by one (default: 500)
 # ROUNDS  round trips of a directory's lock between two mounts (default: 200)

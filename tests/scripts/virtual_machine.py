@@ -15,7 +15,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from deaths import leader
 from hosts import OUTRIDER, Cluster, Host, run, until
 
 GUESTS = Path(__file__).resolve().parents[1] / "guests"
@@ -139,6 +138,14 @@ def ask(monitor: Any, command: str, **arguments: str) -> Any:
         if "return" in reply:
             return reply["return"]
     raise RuntimeError("QEMU has exited")
+
+
+def leader(cluster: Cluster) -> Host:
+    """The server of the latest term."""
+    first = cluster.servers[0]
+    slots = first.ask("print", first.device, "quorum")["quorum"]
+    latest = max(slots, key=lambda slot: int(slot.get("held", "0.0").split(".")[0]))
+    return cluster.servers[latest["slot"]]
 
 
 def kill_leader(cluster: Cluster) -> None:

@@ -3,7 +3,6 @@
 mod ageing;
 mod boot;
 mod failover;
-mod idle;
 mod image;
 mod local_fs;
 mod mount;
@@ -22,15 +21,12 @@ const DIRECTORY: &str = "directory";
 const DISKS: &str = "disks";
 const ENGINE: &str = "engine";
 const FAILOVER: &str = "failover";
-const IDLE: &str = "idle";
 const IMAGE: &str = "image";
-const LOCKS: &str = "locks";
 const MOUNT: &str = "mount";
 const PEERS: &str = "peers";
 const QUOTAS: &str = "quotas";
 const REPAIR: &str = "repair";
 const SCALE: &str = "scale";
-const SERVER: &str = "server";
 
 /// Whether the arguments ask for help, and name no benchmark that has a help of its own.
 pub(crate) fn wants_general_help(arguments: &[String]) -> bool {
@@ -48,7 +44,6 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((DISKS, options)) => return script::run(tools, "disk_speed.py", options),
         Some((ENGINE, options)) => return at_scale(tools, "engine.py", options),
         Some((FAILOVER, options)) => return failover::run(tools, options),
-        Some((IDLE, options)) => return idle::run(tools, options),
         Some((IMAGE, options)) => return image::run(tools, options),
         Some((MOUNT, options)) => return mount::run(tools, options),
         Some((PEERS, options)) => {
@@ -58,8 +53,6 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((QUOTAS, options)) => return script::run(tools, "quotas.py", options),
         Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SCALE, options)) => return at_scale(tools, "scale.py", options),
-        Some((SERVER, [])) => return server_cost(tools),
-        Some((LOCKS, [])) => return lock_cost(tools),
         Some(_) | None => {}
     }
     let ours = |name: &String| [BOOT, CREATE].contains(&name.as_str());
@@ -69,7 +62,9 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         simulate::bench(&others)?;
     }
     if wants(CREATE) {
-        let options = counting("create.sh", tools)?;
+        tools.need(&GETFATTR)?;
+        let script = format!("sh '{}'", root().join("tests/scripts/create.sh").display());
+        let options = cluster::Options::for_command(script, Profile::Dist);
         if cluster::run(Kind::Hosted, tools, &options)? != 0 {
             return Err(Failure::new("the create benchmark sent too many server requests"));
         }
@@ -83,34 +78,4 @@ fn at_scale(tools: &Tools, script: &str, options: &[String]) -> Result<(), Failu
         tools.need(&repair::TIME)?;
     }
     script::run(tools, script, options)
-}
-
-/// The options of a cluster for a script that reads its mounts' counters.
-fn counting(script: &str, tools: &Tools) -> Result<cluster::Options, Failure> {
-    tools.need(&GETFATTR)?;
-    let script = root().join("tests/scripts").join(script);
-    Ok(cluster::Options::for_command(format!("sh '{}'", script.display()), Profile::Dist))
-}
-
-/// Measures the CPU use of a server, as a process and as a guest.
-fn server_cost(tools: &Tools) -> Result<(), Failure> {
-    for (kind, name) in [(Kind::Hosted, "a process"), (Kind::Qemu, "a guest")] {
-        println!("server: {name}");
-        let options = counting("server.sh", tools)?.with_mounts(2, "1G");
-        if cluster::run(kind, tools, &options)? != 0 {
-            return Err(Failure::new("the server benchmark failed"));
-        }
-    }
-    Ok(())
-}
-
-/// Measures file locks, on one mount and between two.
-fn lock_cost(tools: &Tools) -> Result<(), Failure> {
-    let script = root().join("tests/scripts/locks.py");
-    let options =
-        cluster::Options::for_command(format!("python3 '{}'", script.display()), Profile::Dist);
-    match cluster::run(Kind::Hosted, tools, &options.with_mounts(2, "1G"))? {
-        0 => Ok(()),
-        _ => Err(Failure::new("the locks benchmark failed")),
-    }
 }

@@ -14,21 +14,17 @@
 //!   on an expired lease. This detects signals and debuggers, but not a guest that is paused
 //!   through QEMU's monitor or delayed by a busy machine.
 
-mod faults;
 mod guide;
 
 use crate::guest::{Accel, Guest, MEMORY, Machine, Setup};
 use crate::interrupt::Interrupt;
-use crate::tools::{FUSERMOUNT, Failure, Profile, QEMU, Tools, build_program, check_fuse, succeed};
+use crate::tools::{FUSERMOUNT, Failure, Profile, QEMU, Tools, build_program, check_fuse};
 use crate::wait::{POLL_INTERVAL, until};
 use crate::{image, trace};
-use faults::Faults;
-pub(crate) use faults::Plan;
 use guide::Guide;
 use outrider_cluster::image::{Image, Trace};
-use outrider_cluster::machine::{Scratch, free_addresses};
+use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
-use outrider_cluster::proxy::Proxy;
 use outrider_cluster::volume::Volume;
 use outrider_cluster::{Cluster, Node};
 use rustix::process::Signal;
@@ -143,18 +139,6 @@ impl Options {
         }
     }
 
-    /// Sets the numbers of servers, mounts and mounts with an embedded server. Dead servers are
-    /// restarted.
-    pub(crate) fn with_servers(
-        self,
-        slots: u8,
-        mounts: u16,
-        voting: u8,
-        machine: Machine,
-    ) -> Options {
-        Options { slots, mounts, voting, machine, restart: true, ..self }
-    }
-
     fn profile(&self) -> Profile {
         self.chosen.unwrap_or(Profile::Release.unless_dev(!self.release))
     }
@@ -167,16 +151,6 @@ impl Options {
 
 /// Runs a cluster, and returns the exit status.
 pub(crate) fn run(kind: Kind, tools: &Tools, options: &Options) -> Result<u8, Failure> {
-    run_with_faults(kind, tools, options, None)
-}
-
-/// Like [`run`]. With a `plan`, injects faults and checks the volume afterwards.
-pub(crate) fn run_with_faults(
-    kind: Kind,
-    tools: &Tools,
-    options: &Options,
-    plan: Option<Plan>,
-) -> Result<u8, Failure> {
     if kind == Kind::Hosted && options.trace.is_some() {
         return Err(Failure::new("--trace is for guests; set OUTRIDER_LOG=FILTER for processes"));
     }
@@ -204,15 +178,11 @@ pub(crate) fn run_with_faults(
     for (mount, slot) in cluster.mounts.iter_mut().zip(options.slots.into()..addresses.len()) {
         mount.options = vec!["-o".into(), format!("quorum_slot_nr={slot}")];
     }
-    let faults = match plan {
-        Some(plan) => Some(Faults::new(plan, add_proxies(&mut cluster, &addresses)?)),
-        None => None,
-    };
     let watches = vec![Watch::default(); options.slots.into()];
-    let mut run = Run { options, outrider, cluster, watches, faults, watched: Instant::now() };
+    let mut run = Run { options, outrider, cluster, watches, watched: Instant::now() };
     let outcome = run.cluster.start().and_then(|()| run.work());
     let is_clean = run.tear_down();
-    match outcome.and_then(|status| run.verify().map(|()| status)) {
+    match outcome {
         _ if interrupt.is_forced() => Ok(INTERRUPTED),
         Ok(0) if !is_clean => Err(Failure::new("the cluster did not shut down cleanly")),
         Err(_) if interrupt.is_requested() => Ok(INTERRUPTED),
@@ -285,14 +255,6 @@ fn has_kvm(setup: &Setup, image: &Path) -> bool {
     works
 }
 
-/// Puts each server behind a proxy at its slot's address.
-fn add_proxies(cluster: &mut Cluster, addresses: &[SocketAddr]) -> Result<Vec<Proxy>, Failure> {
-    let add = |(server, at): (&mut Node, &SocketAddr)| {
-        Proxy::new(*at, *server.listen.insert(free_addresses(1)?[0]))
-    };
-    cluster.servers.iter_mut().zip(addresses).map(add).collect()
-}
-
 /// The supervision of one server.
 #[derive(Clone, Default)]
 struct Watch {
@@ -307,7 +269,6 @@ struct Run<'a> {
     cluster: Cluster,
     /// One for each server.
     watches: Vec<Watch>,
-    faults: Option<Faults>,
     watched: Instant,
 }
 
@@ -360,9 +321,6 @@ impl Run<'_> {
                 return Ok(INTERRUPTED);
             }
             self.watch();
-            if let Some(faults) = &mut self.faults {
-                faults.tick(&self.cluster);
-            }
             thread::sleep(POLL_INTERVAL);
         }
     }
@@ -400,16 +358,6 @@ impl Run<'_> {
         }
     }
 
-    /// After a run with faults, prints their counts and checks the volume.
-    fn verify(&self) -> Result<(), Failure> {
-        let Some(faults) = &self.faults else { return Ok(()) };
-        println!("torture: {faults}");
-        succeed(
-            "outrider check",
-            Command::new(&self.outrider).arg("check").arg(self.cluster.volume.device()),
-        )
-    }
-
     /// Whether there are mounts but no live server.
     fn has_no_server(&mut self) -> bool {
         let Cluster { servers, mounts, .. } = &mut self.cluster;
@@ -422,9 +370,6 @@ impl Run<'_> {
     /// Stops all processes. Returns `false` if one had to be forced.
     fn tear_down(&mut self) -> bool {
         self.cluster.interrupt.begin_shutdown();
-        if let Some(faults) = &mut self.faults {
-            faults.heal(&self.cluster);
-        }
         let has_no_server = self.has_no_server();
         if has_no_server && self.options.volume.is_none() && self.cluster.interrupt.is_requested() {
             // The volume is temporary, so the mounts' unwritten changes do not matter.

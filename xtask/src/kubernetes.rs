@@ -1,14 +1,11 @@
 //! A Kubernetes cluster in namespaces: builds the image, and runs `tests/kubernetes/main.py`.
 
 use crate::package::oci;
-use crate::stress::upgrade::build_commit;
+use crate::stress::upgrade::{PREVIOUS_RELEASE, build_commit};
 use crate::tools::{Failure, IP, POSTGRES, PYTHON, Profile, Tool, Tools, root, target};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-
-/// The commits of versions 0.3 and 0.4, from which the check `upgrade` starts.
-const RELEASES: [&str; 2] = ["8372550c", "4a21a7e8"];
 
 const TOOLS: [Tool; 5] = [
     PYTHON,
@@ -33,12 +30,12 @@ pub(crate) struct Options {
     /// Take `outrider` and `outrider-csi` from this directory, instead of building them.
     #[arg(long, value_name = "DIR", conflicts_with = "dev")]
     programs: Option<PathBuf>,
-    /// A release from whose chart and programs the check `upgrade` starts. Can be repeated.
-    #[arg(long, value_name = "COMMIT", default_values = RELEASES)]
-    from: Vec<String>,
-    /// Take the programs of such a release from this directory. Can be repeated, in the same order.
+    /// The release from whose chart and programs the check `upgrade` starts.
+    #[arg(long, value_name = "COMMIT", default_value = PREVIOUS_RELEASE)]
+    from: String,
+    /// Take the programs of that release from this directory, instead of building them.
     #[arg(long, value_name = "DIR")]
-    old_programs: Vec<PathBuf>,
+    old_programs: Option<PathBuf>,
     /// A directory with the CRDs of VolumeSnapshots. Without it, the check `snapshots` only clones
     /// claims.
     #[arg(long, value_name = "DIR")]
@@ -61,12 +58,9 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     python.arg("-B").arg(root().join("tests/kubernetes/main.py"));
     let runs_all = options.checks.is_empty() && !options.keep;
     if runs_all || options.checks.iter().any(|check| check == "upgrade") {
-        for (index, commit) in options.from.iter().enumerate() {
-            let old = options.old_programs.get(index).cloned();
-            let old = old.map_or_else(|| build_commit(commit, true, &oci::PROGRAMS), Ok)?;
-            let archive = oci::archive(&dir.join(format!("old-{index}")), &old)?;
-            python.args(["--old", commit]).arg(archive);
-        }
+        let build = || build_commit(&options.from, true, &oci::PROGRAMS);
+        let old = options.old_programs.clone().map_or_else(build, Ok)?;
+        python.args(["--old", &options.from]).arg(oci::archive(&dir.join("old"), &old)?);
     }
     if let Some(crds) = &options.snapshot_crds {
         python.arg("--snapshot-crds").arg(crds);

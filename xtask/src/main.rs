@@ -94,7 +94,6 @@ enum Task {
         arguments: Vec<String>,
     },
     /// Keep a volume full for a long time, with two mounts; then delete everything.
-    #[command(visible_alias = "soak")]
     FullVolume {
         /// Duration of the run.
         #[arg(long, default_value_t = 5.0)]
@@ -109,18 +108,11 @@ enum Task {
         #[arg(long)]
         dev: bool,
     },
-    /// Run a workload while servers are killed, paused and partitioned; then verify every
+    /// Soak the whole product on hosts that fail too; needs root.
+    ProductSoak(stress::soak::Options),
+    /// Upgrade a cluster under load from the previous release, node by node; verify every
     /// acknowledged change.
-    Torture(stress::torture::Options),
-    /// Soak the whole product on hosts that fail too; needs root. The same as `torture --hosts`.
-    #[command(mut_arg("hosts", |hosts| hosts.long(None).index(1).required(true)))]
-    ProductSoak(stress::torture::Options),
-    /// Upgrade a cluster under load from another version, node by node, then downgrade it; verify
-    /// every acknowledged change.
     Upgrade(stress::upgrade::Options),
-    /// Run the examples of each release's manual, and its tests of the command line, against this
-    /// tree's programs; needs root.
-    Releases(stress::releases::Options),
     /// Boot the image on each kind of machine, with two mounts, and under its launcher; needs root.
     Boots(stress::boots::Options),
     /// Run the stress scripts in tests/scripts on real clusters; needs root.
@@ -129,10 +121,8 @@ enum Task {
     #[command(disable_help_flag = true)]
     Bench {
         /// The benchmarks. `block-open`, `create` and `boot` run by default. The others are
-        /// `crowd`, `server`, `locks`, `engine` (`--inodes N`, `--alone`, `--dir DIR`,
-        /// `--seed SEED`, `--reads`, `--creates`), `failover` (`--kills N`, `--qemu`), `idle`
-        /// (`--seconds N`), `ageing`, `directory`, `disks`, `image`, `mount`, `peers`, `quotas`,
-        /// `repair` and `scale` (see their `--help`).
+        /// `crowd`, `failover` (`--kills N`, `--qemu`), `ageing`, `directory`, `disks`, `engine`,
+        /// `image`, `mount`, `peers`, `quotas`, `repair` and `scale` (see their `--help`).
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -169,11 +159,8 @@ fn main() -> ExitCode {
             let run = format!("--minutes {minutes} --seed {seed}");
             return end(full_volume(&tools, &run, size, *dev));
         }
-        Task::Torture(options) | Task::ProductSoak(options) => {
-            return end(stress::torture::run(&tools, options));
-        }
+        Task::ProductSoak(options) => stress::soak::run(&tools, options),
         Task::Upgrade(options) => stress::upgrade::run(&tools, options),
-        Task::Releases(options) => stress::releases::run(&tools, options),
         Task::Boots(options) => stress::boots::run(&tools, options),
         Task::Scripts(options) => stress::scripts::run(&tools, options),
         Task::Image { iso: false } => image::run(),

@@ -98,28 +98,26 @@ fn handle(
 
 /// Carries out a request about one node, whose reply lists the node's processes.
 fn act(node: &mut Node, volume: &Volume, request: &[&str]) -> Result<(), Failure> {
-    match (request, &node.host) {
-        (["pids"], _) => {}
-        (["image", path], _) => {
+    match request {
+        ["pids"] => {}
+        ["image", path] => {
             node.image = Some(Image::new(path.into(), Setup::new(Machine::Q35, ""), None, volume)?);
         }
-        (["start", options @ ..], _) => {
+        ["start", options @ ..] => {
             node.options = options.iter().map(ToString::to_string).collect();
             node.start()?;
         }
-        (["wait-mounted"], _) => node.wait_mounted()?,
-        (["terminate"], _) => {
+        ["wait-mounted"] => node.wait_mounted()?,
+        ["terminate"] => {
             node.request_stop();
             let exited =
                 until(TIMEOUT, || (node.reap().is_some() || node.pid().is_none()).then_some(()));
             node.kill();
             exited.ok_or_else(|| Failure(format!("{} did not exit", node.name)))?;
         }
-        (["kill"], _) => node.kill(),
-        (["lose-power"], _) => node.lose_power(),
-        (["plug"], Some(host)) => host.plug(true)?,
-        (["unplug"], Some(host)) => host.plug(false)?,
-        (["monitor", command], _) => {
+        ["kill"] => node.kill(),
+        ["lose-power"] => node.lose_power(),
+        ["monitor", command] => {
             guest::control(&node.monitor(), &[command]).map_err(Failure)?;
         }
         _ => return Err(Failure(format!("{} cannot do {request:?}", node.name))),

@@ -1,8 +1,6 @@
-//! A TCP proxy that can partition a server. It forwards connections from the slot's configured
-//! address to the server's listen address.
+//! A TCP proxy that forwards connections from a slot's configured address to its server's listen
+//! address.
 //!
-//! * Bytes are forwarded in order. A stall delays them. A reset closes all connections, and also
-//!   new ones until the link is up again.
 //! * On request, the bytes of both directions are captured, or one of them is corrupted.
 //! * Threads exit with their connection, or when the proxy is dropped.
 
@@ -10,7 +8,7 @@ use crate::Failure;
 use crate::wait::POLL_INTERVAL;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -18,34 +16,14 @@ use std::time::Duration;
 /// Timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of the link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum LinkState {
-    /// Bytes are forwarded.
-    Up,
-    /// Bytes are held back.
-    Stalled,
-    /// Connections are closed.
-    Reset,
-    /// The proxy has been dropped.
-    Closed,
-}
-
 #[derive(Debug, Clone, Default)]
 struct Shared {
-    state: Arc<AtomicU8>,
+    is_closed: Arc<AtomicBool>,
     capture: Arc<Mutex<Option<Vec<u8>>>>,
     corrupts: Arc<AtomicBool>,
 }
 
 impl Shared {
-    fn now(&self) -> LinkState {
-        let now = self.state.load(Ordering::Relaxed);
-        let all = [LinkState::Up, LinkState::Stalled, LinkState::Reset];
-        all.into_iter().find(|state| *state as u8 == now).unwrap_or(LinkState::Closed)
-    }
-
     /// Captures and corrupts these bytes as requested.
     fn pass<'b>(&self, bytes: &'b mut [u8]) -> &'b [u8] {
         if let Some(capture) = &mut *self.capture.lock().expect("no thread panics") {
@@ -72,16 +50,10 @@ impl Proxy {
     /// Forwards the listener's connections to an address.
     fn of(listener: TcpListener, to: SocketAddr) -> std::io::Result<Proxy> {
         listener.set_nonblocking(true)?;
-        let shared =
-            Shared { state: Arc::new(AtomicU8::new(LinkState::Up as u8)), ..Shared::default() };
+        let shared = Shared::default();
         let theirs = shared.clone();
         thread::spawn(move || accept_all(&listener, to, &theirs));
         Ok(Proxy(shared))
-    }
-
-    /// Sets the state of the link.
-    pub fn set_state(&self, state: LinkState) {
-        self.0.state.store(state as u8, Ordering::Relaxed);
     }
 
     /// Returns the bytes that are forwarded while `work` runs.
@@ -100,19 +72,16 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.set_state(LinkState::Closed);
+        self.0.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
 fn accept_all(listener: &TcpListener, to: SocketAddr, shared: &Shared) {
-    while shared.now() != LinkState::Closed {
+    while !shared.is_closed.load(Ordering::Relaxed) {
         let Ok((stream, _)) = listener.accept() else {
             thread::sleep(POLL_INTERVAL);
             continue;
         };
-        if shared.now() == LinkState::Reset {
-            continue;
-        }
         let shared = shared.clone();
         thread::spawn(move || {
             // On an error, dropping the stream closes the connection.
@@ -137,15 +106,7 @@ fn connect(client: &TcpStream, to: SocketAddr, shared: &Shared) -> std::io::Resu
 /// Forwards bytes until either end closes.
 fn forward(mut from: &TcpStream, mut to: &TcpStream, shared: &Shared) {
     let mut bytes = [0; 16 << 10];
-    loop {
-        match shared.now() {
-            LinkState::Up => {}
-            LinkState::Stalled => {
-                thread::sleep(POLL_INTERVAL);
-                continue;
-            }
-            LinkState::Reset | LinkState::Closed => break,
-        }
+    while !shared.is_closed.load(Ordering::Relaxed) {
         match from.read(&mut bytes) {
             Ok(0) => break,
             Ok(len) if to.write_all(shared.pass(&mut bytes[..len])).is_err() => break,
@@ -161,13 +122,12 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, shared: &Shared) {
 
 #[cfg(test)]
 mod tests {
-    use super::{LinkState, Proxy};
+    use super::Proxy;
     use std::io::{Read, Write};
     use std::net::{Ipv4Addr, TcpListener, TcpStream};
-    use std::time::Duration;
 
     #[test]
-    fn proxy_forwards_stalls_and_resets() {
+    fn proxy_forwards_until_it_is_dropped() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let at = listener.local_addr().unwrap();
@@ -177,17 +137,8 @@ mod tests {
         let mut byte = [0];
         client.write_all(b"a").unwrap();
         served.read_exact(&mut byte).unwrap();
-        proxy.set_state(LinkState::Stalled);
-        std::thread::sleep(Duration::from_millis(100));
-        client.write_all(b"b").unwrap();
-        served.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-        assert!(served.read_exact(&mut byte).is_err(), "the link is stalled");
-        proxy.set_state(LinkState::Up);
-        served.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        served.read_exact(&mut byte).unwrap();
-        assert_eq!(byte, *b"b");
-        proxy.set_state(LinkState::Reset);
+        assert_eq!(byte, *b"a");
+        drop(proxy);
         assert_eq!(served.read(&mut byte).unwrap(), 0, "the connection is closed");
-        assert!(TcpStream::connect(at).unwrap().read(&mut byte).is_ok_and(|len| len == 0));
     }
 }

@@ -1,8 +1,7 @@
-"""Helm's verbs with `--wait`: after a failed install, and from and to earlier releases."""
+"""Helm's verbs with `--wait`: after a failed install, and from the previous release."""
 
 import json
 import time
-from pathlib import Path
 
 import api
 from commands import expect, expect_equal, expect_refusal, run, wait
@@ -44,12 +43,9 @@ def check_corrected(release: Release) -> None:
 
 
 def check(release: Release) -> None:
-    for image, files in release.old.items():
-        print(f"  from {image}")
-        check_from(release, image, files / "chart")
-
-
-def check_from(release: Release, image: str, chart: Path) -> None:
+    assert release.old, "xtask gives --old for this check"
+    image, files = release.old
+    chart = files / "chart"
     release.discard()
     release.install(f"format=true,image={image},server.replicas=1", chart)
     helm("upgrade", "outrider", chart, "--reuse-values", "--set=server.replicas=2")
@@ -80,15 +76,10 @@ def check_from(release: Release, image: str, chart: Path) -> None:
     wait_metric("controller", 'outrider_csi_task_failing{task="scrub"} 0')
     wait_metric("controller", "outrider_csi_outdated_mounts 2")
 
-    # The only server must make way for its successor, also when a rollback has taken its rights.
+    # The only server must make way for its successor.
     start = time.monotonic()
     change("server.replicas=1,server.requests.cpu=90m", "--wait")
     expect_undisturbed("restart of a single server", start)
-    start = time.monotonic()
-    for revision in "1", "2":
-        helm("rollback", "outrider", revision, "--wait")
-    release.wait_running(image)
-    expect_undisturbed("rollback", start)
     create_pod("later", pod_spec("later", "n2")).sh("touch /data/file")
     writers.stop()
     print(f"  all {writers.verify()} synced records are intact on both nodes")

@@ -23,21 +23,20 @@ use std::time::{Duration, Instant};
 /// A benchmark's name and function.
 type Bench = (&'static str, fn());
 
-const ALL: &[Bench] = &[("block-open", block_open), ("costs", costs), (SCALE, scale)];
+const ALL: &[Bench] = &[("block-open", block_open), ("costs", costs), (CROWD, crowd)];
 /// Takes minutes, so it must be named.
-const SCALE: &str = "scale";
+const CROWD: &str = "crowd";
 
 fn main() -> ExitCode {
     outrider_api::panics::abort_on_panic();
-    let resolve_alias = |name: String| if name == "crowd" { SCALE.to_owned() } else { name };
-    let wanted: Vec<String> = std::env::args().skip(1).map(resolve_alias).collect();
+    let wanted: Vec<String> = std::env::args().skip(1).collect();
     if let Some(unknown) = wanted.iter().find(|name| ALL.iter().all(|(known, _)| known != *name)) {
         let known: Vec<_> = ALL.iter().map(|(name, _)| *name).collect();
         eprintln!("bench: unknown benchmark {unknown}; available: {}", known.join(", "));
         return ExitCode::FAILURE;
     }
     for (name, bench) in ALL {
-        let by_default = wanted.is_empty() && *name != SCALE;
+        let by_default = wanted.is_empty() && *name != CROWD;
         if by_default || wanted.iter().any(|wanted| wanted == name) {
             println!("{name}");
             bench();
@@ -135,7 +134,7 @@ fn print_costs(measure: fn(Work, Latency, u32) -> Result<Cost, Violation>) {
 }
 
 /// Two hundred mounts of a simulated cluster with ten thousand locks each, whose leader crashes.
-fn scale() {
+fn crowd() {
     let size = Scale { mounts: 200, locks: 10_000 };
     let start = Instant::now();
     let took = match size.build(1).run() {

@@ -4,7 +4,6 @@
 use crate::ci::test::NIGHTLY;
 use crate::ci::timetable::Timetable;
 use crate::stress::fuzz::TARGETS;
-use crate::stress::upgrade::RELEASES;
 use crate::tools::{Failure, Tools, output, root, succeed};
 use clap::Args;
 use std::env;
@@ -21,15 +20,12 @@ const SEEDS: u64 = 500;
 const FEATURES: [&str; 4] = ["checksums", "clones", "snapshots", "quotas"];
 
 /// Each benchmark, at its smallest useful size. They run to show that they still work.
-const BENCHMARKS: [&str; 16] = [
+const BENCHMARKS: [&str; 13] = [
     "bench",
     "bench crowd",
-    "bench server",
-    "bench locks",
     "bench engine --inodes 100000",
     "bench scale --files 100000 --extents 10000 --mounts 8 --no-goals",
     "bench failover --kills 2",
-    "bench idle --seconds 5",
     "bench mount --rounds 1 --phase-ms 50 --tree-files 10000",
     "bench ageing --alone",
     "bench directory --entries 100000 --seconds 5 --no-goals",
@@ -110,7 +106,7 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
     let limit = minutes_left.map(|left| format!(" --minutes {left}")).unwrap_or_default();
     let sim = format!("sim --seed {seed} --seeds {SEEDS} --jobs 2");
     let seconds = minutes * 60 / TARGETS.len() as u32;
-    let soak = |hosts: &str| format!("torture --minutes {minutes} --seed {seed} --hosts {hosts}");
+    let soak = |hosts: &str| format!("product-soak {hosts} --minutes {minutes} --seed {seed}");
     let mut tasks = vec![
         format!("{sim} --twice --demand --pairs{limit}"),
         "sim --mutants --jobs 2".to_owned(),
@@ -120,14 +116,14 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         "crash".to_owned(),
         "trace --check".to_owned(),
         format!("fuzz --seconds {seconds} --seed {seed}"),
-        format!("torture --minutes {minutes} --seed {seed}"),
-        format!("torture --minutes {minutes} --seed {seed} --qemu"),
+        soak("processes --failovers"),
+        soak("processes --failovers --images"),
         soak("processes --every 3"),
         soak("processes --every 3 --steady"),
         soak("iscsi"),
         soak("nvme"),
-        "releases".to_owned(),
-        format!("soak --minutes {minutes} --seed {seed}"),
+        format!("upgrade --seed {seed}"),
+        format!("full-volume --minutes {minutes} --seed {seed}"),
         format!("scripts --minutes {minutes} --seed {seed}"),
         format!("kubernetes --minutes {minutes}"),
         "guests all".to_owned(),
@@ -141,7 +137,6 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         "guests all --arm64 16k --kernel trixie".to_owned(),
     ];
     tasks.extend(BENCHMARKS.map(str::to_owned));
-    tasks.extend(RELEASES.map(|from| format!("upgrade --from {from} --seed {seed}")));
     tasks.extend(FEATURES.map(|feature| format!("{sim} --minutes {minutes} --with {feature}")));
     tasks
 }

@@ -122,7 +122,7 @@ pub(crate) fn run_beside(
         });
         scope.spawn(|| {
             run_programs(true);
-            add(run_cluster_test(tools, filter, times, TORTURE_HOSTED));
+            add(run_cluster_test(tools, filter, times, FAILOVERS));
         });
         scope.spawn(|| {
             // These tests mostly wait for leases, so the machine types run at the same time.
@@ -135,7 +135,7 @@ pub(crate) fn run_beside(
                     scope.spawn(|| add(run_guest_tests(tools, is_wanted, times)));
                 }
             });
-            add(run_cluster_test(tools, filter, times, TORTURE_QEMU));
+            add(run_cluster_test(tools, filter, times, IMAGE_FAILOVERS));
             add(run_cluster_test(tools, filter, times, BOOTS));
             add(run_cluster_test(tools, filter, times, SOAK));
         });
@@ -258,17 +258,16 @@ fn missing_for_mounts(tools: &Tools) -> Option<&'static str> {
 /// Name prefix of the tests of whole clusters.
 const CLUSTER: &str = "cluster::";
 
-/// A short torture run. The limit on the longest operation is loose, because the machine is busy.
-const TORTURE: [&str; 6] = ["torture", "--dev", "--minutes", "0.25", "--longest-ms", "60000"];
-const TORTURE_HOSTED: ClusterTest = ("torture_hosted", &TORTURE, &["--every", "4"]);
-const TORTURE_QEMU: ClusterTest =
-    ("torture_qemu", &TORTURE, &["--every", "5", "--qemu", "--mounts", "2"]);
-/// A few events of the soak, none of which waits for a timeout.
-const SOAK: ClusterTest = (
-    "soak",
-    &["torture", "--dev", "--hosts=processes", "--minutes=0.17", "--every=1", "--rate=20"],
-    &["--events=reload,resize,corrupt-block", "--no-fsx"],
-);
+/// The soak, for the time of a few events.
+const SHORT_SOAK: [&str; 7] =
+    ["product-soak", "processes", "--dev", "--minutes=0.17", "--every=1", "--rate=20", "--no-fsx"];
+/// The limit on the longest request is loose, because the machine is busy.
+const LOOSE_LIMIT: &str = "--longest-ms=60000";
+const FAILOVERS: ClusterTest = ("failovers", &SHORT_SOAK, &["--failovers", LOOSE_LIMIT]);
+const IMAGE_FAILOVERS: ClusterTest =
+    ("image_failovers", &SHORT_SOAK, &["--failovers", "--images", "--mounts=2", LOOSE_LIMIT]);
+/// None of these events waits for a timeout.
+const SOAK: ClusterTest = ("soak", &SHORT_SOAK, &["--events=reload,resize,corrupt-block"]);
 /// The ISO file without any options, the networks and the launcher. The nightly run has the rest.
 const BOOTS: ClusterTest = ("boots", &["boots"], &["bios_scsi_dhcp", "net_", "launcher"]);
 
@@ -285,17 +284,13 @@ fn run_cluster_test(
     if filter.is_some_and(|filter| !name.contains(filter)) {
         return Tally::default();
     }
-    let (needs, programs): (&[Need], Vec<&Tool>) = match task {
-        _ if task == BOOTS.1 => (&[Need::Mounts, Need::Taps], boots::needed_tools().collect()),
-        _ if task == SOAK.1 => {
-            (&[Need::Mounts, Need::LoopDevices], vec![&IP, &PGREP, &PYTHON, &SQLITE])
-        }
-        _ => (&[], Vec::new()),
+    let (needs, programs): (&[Need], Vec<&Tool>) = match task == SHORT_SOAK {
+        true => (&[Need::Mounts, Need::LoopDevices], vec![&IP, &PGREP, &PYTHON, &SQLITE]),
+        false => (&[Need::Mounts, Need::Taps], boots::needed_tools().collect()),
     };
     let missing = needs.iter().find_map(|need| need.missing());
     let missing = missing.or_else(|| missing_for_mounts(tools));
-    let boots_image = task != TORTURE || options.contains(&"--qemu");
-    let missing = missing.or_else(|| boots_image.then(|| missing_for_image(tools))?);
+    let missing = missing.or_else(|| missing_for_image(tools));
     if let Some(missing) = missing.or_else(|| Some(tools.provide(programs).first()?.program)) {
         return Tally::of_skipped(&name, missing);
     }

@@ -20,16 +20,15 @@ const SMBD: Tool = Tool { program: "smbd", package: "samba" };
 const SMBCLIENT: Tool = Tool { program: "smbclient", package: "smbclient" };
 const SSHD: Tool = Tool { program: "sshd", package: "openssh-server" };
 const MKFS_XFS: Tool = Tool { program: "mkfs.xfs", package: "xfsprogs" };
-const GIT: Tool = Tool { program: "git", package: "git" };
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// The scripts to run. The default is all.
     scripts: Vec<Script>,
-    /// Duration of `deaths` and of `one-directory`.
+    /// Duration of `one-directory`.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Seed for the faults of `deaths`, and for `fsx-clones` and `fsx-memory`.
+    /// Seed for `fsx-clones` and `fsx-memory`.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Use the tests' quick build of the program.
@@ -39,18 +38,12 @@ pub(crate) struct Options {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Script {
-    /// Sync files while mounts and the leader are killed, paused and partitioned.
-    Deaths,
     /// Kill SQLite and PostgreSQL with their host, and count their commits on another.
     Databases,
-    /// Count the device I/O of fsync, and replay a full journal.
-    Syncs,
     /// Grow, change the servers, set a quota, freeze and trim, under load.
     Online,
     /// Change one directory from two mounts, and check that no lookup is stale.
     OneDirectory,
-    /// Count the FUSE requests of common programs.
-    CountRequests,
     /// Run common programs on offline files, and measure other work beside 1,000 waiters.
     Offline,
     /// Measure the space and memory that files take.
@@ -76,12 +69,9 @@ enum Script {
 impl Script {
     fn path(self) -> PathBuf {
         root().join("tests/scripts").join(match self {
-            Script::Deaths => "deaths.py",
             Script::Databases => "databases.py",
-            Script::Syncs => "syncs.py",
             Script::Online => "online.py",
             Script::OneDirectory => "one_directory.py",
-            Script::CountRequests => "count_requests.py",
             Script::Offline => "offline.py",
             Script::Sizing => "sizing.sh",
             Script::VirtualMachine => "virtual_machine.py",
@@ -96,11 +86,10 @@ impl Script {
     /// The tools that it needs in addition to Python.
     fn tools(self) -> &'static [Tool] {
         match self {
-            Script::Deaths | Script::Syncs | Script::FsxChecksums | Script::FsxClones => &[IP],
+            Script::FsxChecksums | Script::FsxClones => &[IP],
             Script::Databases => &[IP, POSTGRES, EXT4],
             Script::Online => &[IP, QEMU],
             Script::OneDirectory => &[],
-            Script::CountRequests => &[RSYNC, GIT],
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
             Script::VirtualMachine | Script::Clones | Script::FsxMemory => &guests::TOOLS,
@@ -159,12 +148,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
     };
     let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());
     match script {
-        Script::Deaths => standalone(&[minutes.to_string(), seed.to_string()]),
-        Script::Databases
-        | Script::Syncs
-        | Script::Online
-        | Script::VirtualMachine
-        | Script::FsxMemory => standalone(&[]),
+        Script::Databases | Script::Online | Script::VirtualMachine | Script::FsxMemory => {
+            standalone(&[])
+        }
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
         Script::Snapshots => {
@@ -173,7 +159,6 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         Script::Replicas => standalone(&["page".to_owned()]),
         Script::FsxChecksums | Script::FsxClones => standalone(&["fsx".to_owned()]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
-        Script::CountRequests => on_mounts(2, python),
         Script::Offline => {
             on_mounts(2, format!(r#"python3 -B '{}' "$OUTRIDER" "$MNT0" "$MNT1""#, path.display()))
         }

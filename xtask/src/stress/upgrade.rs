@@ -1,29 +1,20 @@
-//! A rolling upgrade and downgrade: the servers and mounts of three hosts are replaced one at a
-//! time, while a workload runs on the other mounts.
+//! A rolling upgrade: the servers and mounts of three hosts are replaced one at a time, under load.
 //!
 //! ```text
-//!   all run the old one -> each server -> each mount -> all run the new one
-//!                       <- each mount  <- each server <-
+//!   all run the old program -> each host reloads its mount, and restarts its server
+//!                           -> each mount is mounted again -> further features are enabled
 //! ```
-//!
-//! If the old program has `outrider reload`, each mount is first reloaded into the new program and
-//! back. At the end, all nodes are upgraded again and encryption is required, which cannot be
-//! undone.
 //!
 //! # Invariants
 //!
 //! * While a server is replaced or a mount reloaded, every mount is in use. While a mount is
 //!   replaced, the others are.
 //! * Every acknowledged file stays unchanged, read through any mount of either version.
-//! * `outrider check` of both versions finds the volume consistent after the downgrade.
-//! * Encryption cannot be required while a node without it runs, and such a program is refused
-//!   afterwards.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
 use crate::interrupt::Interrupt;
 use crate::tools::{
-    Failure, Profile, Tools, build_program, build_test_program, cargo_build, output, root, succeed,
-    target,
+    Failure, PYTHON, Profile, Tools, build_program, cargo_build, output, root, succeed, target,
 };
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
@@ -42,23 +33,15 @@ const HOSTS: u8 = 3;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Timeout for the workload to verify its files and exit, in addition to its duration.
 const WORK_TIMEOUT: Duration = Duration::from_secs(120);
-/// The volume feature that requires encryption.
-const ENCRYPTION: &str = "wire-encryption";
-/// The released commits, oldest first.
-pub(crate) const RELEASES: [&str; 7] = [
-    "409f197588377ff51b8ee68018b1a789cb46ee83",
-    "ef783b3e3da3eea001ec3e16ce836a97a28e97b4",
-    "8b8c06521609f7a2dc03107bbd110392bf2c266e",
-    "5c2bacd8020d74dfbde4ee0ddb6ffb7c09e44c1b",
-    "8372550c0b3386147b886642de6e47ba98b8bffe",
-    "4a21a7e85444abd0447d05cb3fac3cb82dd2a9cc",
-    "0d86108e61ade0bb46eec4473d1f581bef55ed75",
-];
+/// The features that the last step enables.
+const NEW_FEATURES: [&str; 4] = ["wire-encryption", "clones", "snapshots", "checksums"];
+/// The commit of the release from which a running cluster can be upgraded.
+pub(crate) const PREVIOUS_RELEASE: &str = "c7855479";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// The old program: a file, or a commit of this repository, which is built.
-    #[arg(long, value_name = "PROGRAM|COMMIT", default_value = RELEASES[0])]
+    #[arg(long, value_name = "PROGRAM|COMMIT", default_value = PREVIOUS_RELEASE)]
     from: String,
     /// Duration of the workload for each replaced server or mount.
     #[arg(long, default_value_t = 10)]
@@ -71,54 +54,37 @@ pub(crate) struct Options {
     dev: bool,
 }
 
-/// Upgrades a cluster, then downgrades it.
+/// Upgrades a cluster.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     tools.need_mounts()?;
+    tools.need(&PYTHON)?;
     let old = old_program(&options.from, options.dev)?;
     let new = build_program(Profile::Release.unless_dev(options.dev))?;
-    let torture = build_test_program("torture")?;
+
     let interrupt = Interrupt::catch()?;
     let volume = Volume::new(&old, Scratch::new("upgrade").map_err(Failure)?);
     volume.format(HOSTS, &["-s", "1G"])?;
-    let (device, hosts) = (volume.device(), usize::from(HOSTS));
+    let device = volume.device();
+    let check = || succeed("outrider check", Command::new(&new).arg("check").arg(&device));
     let mut cluster = Cluster::new(volume, HOSTS, HOSTS.into(), interrupt);
     cluster.mounts.iter_mut().try_for_each(|mount| install(mount, &old))?;
     cluster.start()?;
-    let mut upgrade = Upgrade { options, torture, cluster, steps: 0, seen: BTreeMap::new() };
-    let programs = [(&new, "the new program"), (&old, "the old program")];
-    if can_reload(&old)? {
-        for (program, name) in programs {
-            for host in 0..hosts {
-                upgrade.step(
-                    &format!("mount {host} reloads {name}"),
-                    Part::Reload(host),
-                    program,
-                )?;
-            }
-        }
+
+    // In this order, new mounts meet an old leader, and old mounts can meet a new one.
+    let mut upgrade = Upgrade { options, cluster, steps: 0, seen: BTreeMap::new() };
+    for host in 0..HOSTS.into() {
+        upgrade.step(&format!("mount {host} is reloaded"), Part::Reload(host), &new)?;
+        upgrade.step(&format!("server {host} is restarted"), Part::Server(host), &new)?;
     }
-    for (program, name) in programs {
-        for host in 0..hosts {
-            upgrade.step(&format!("server {host} runs {name}"), Part::Server(host), program)?;
-        }
-        for host in 0..hosts {
-            upgrade.step(&format!("mount {host} runs {name}"), Part::Mount(host), program)?;
-        }
-        succeed("outrider check", Command::new(&new).arg("check").arg(&device))?;
+    check()?;
+
+    for host in 0..HOSTS.into() {
+        upgrade.step(&format!("mount {host} is mounted again"), Part::Mount(host), &new)?;
     }
+    upgrade.step("further features are enabled", Part::Features, &new)?;
     upgrade.cluster.stop()?;
-    for program in [&new, &old] {
-        succeed("outrider check", Command::new(program).arg("check").arg(&device))?;
-    }
-    upgrade.cluster.start()?;
-    upgrade.require_encryption(&old, &new)?;
-    upgrade.cluster.stop()?;
-    succeed("outrider check", Command::new(&new).arg("check").arg(&device))?;
-    println!(
-        "upgrade: {} acknowledged files are intact after the upgrade, the downgrade, and the \
-         upgrade to required encryption",
-        upgrade.seen.len()
-    );
+    check()?;
+    println!("upgrade: {} acknowledged files are intact", upgrade.seen.len());
     Ok(())
 }
 
@@ -163,25 +129,6 @@ pub(crate) fn build_commit(
     Ok(dir.join("target").join(if dev { "debug" } else { "release" }))
 }
 
-fn can_reload(program: &Path) -> Result<bool, Failure> {
-    let help = output("outrider --help", Command::new(program).arg("--help"))?;
-    Ok(help.lines().any(|line| line.trim_start().starts_with("reload ")))
-}
-
-/// Runs a command that must fail, with a message that contains `reason`.
-fn refused(command: &mut Command, reason: &str) -> Result<(), Failure> {
-    let ended = command.output().map_err(|error| Failure(format!("{command:?}: {error}")))?;
-    let message = String::from_utf8_lossy(&ended.stderr);
-    if ended.status.success() || !message.contains(reason) {
-        return Err(Failure(format!("{command:?} was not refused with {reason:?}: {ended:?}")));
-    }
-    eprint!("xtask: refused, as expected: {message}");
-    Ok(())
-}
-
-/// The features that the last step enables. A volume of version 0.1 needs `settings` first.
-const NEW_FEATURES: [&str; 5] = ["settings", ENCRYPTION, "clones", "snapshots", "checksums"];
-
 /// What a step changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -190,13 +137,12 @@ enum Part {
     /// The program of a mount, which stays mounted.
     Reload(usize),
     /// The volume, which gets the [`NEW_FEATURES`].
-    Encryption,
+    Features,
 }
 
 /// The cluster, and what the steps so far have written.
 struct Upgrade<'a> {
     options: &'a Options,
-    torture: PathBuf,
     cluster: Cluster,
     steps: u32,
     /// The contents of the files of finished steps, by their paths in a mount.
@@ -204,40 +150,6 @@ struct Upgrade<'a> {
 }
 
 impl Upgrade<'_> {
-    /// Upgrades a cluster of the old program, and requires encryption.
-    fn require_encryption(&mut self, old: &Path, new: &Path) -> Result<(), Failure> {
-        let features = output("outrider --version", Command::new(old).arg("--version"))?;
-        let unknown = NEW_FEATURES.into_iter().find(|feature| !features.contains(feature));
-        let device = self.cluster.volume.device();
-        let part = if can_reload(old)? { Part::Reload } else { Part::Mount };
-        for host in 0..HOSTS.into() {
-            self.step(&format!("server {host} is upgraded again"), Part::Server(host), new)?;
-            if let Some(feature) = unknown {
-                refused(&mut self.enable(new, feature), "is too old for")?;
-            }
-            self.step(&format!("mount {host} is upgraded again"), part(host), new)?;
-        }
-        self.step("encryption becomes required", Part::Encryption, new)?;
-        if unknown.is_some() {
-            let (at, server) = (self.cluster.volume.at("old"), &mut self.cluster.servers[0]);
-            server.stop()?;
-            let run = |args: &[&str]| {
-                let mut command = Command::new("timeout");
-                command.arg("60").arg(old).args(args).arg(&device);
-                command
-            };
-            refused(&mut run(&["server", "--slot", "0"]), "features")?;
-            refused(run(&["mount", "-f"]).arg(at), "features")?;
-        }
-        Ok(())
-    }
-
-    fn enable(&self, program: &Path, feature: &str) -> Command {
-        let mut command = Command::new(program);
-        command.args(["enable", feature]).arg(self.cluster.volume.device());
-        command
-    }
-
     /// Replaces one node under load, then verifies all files.
     fn step(&mut self, what: &str, part: Part, program: &Path) -> Result<(), Failure> {
         self.steps += 1;
@@ -283,22 +195,21 @@ impl Upgrade<'_> {
                 mount.wait_mounted()
             }
             Part::Reload(host) => reload(&mut self.cluster.mounts[host], program),
-            Part::Encryption => NEW_FEATURES.into_iter().try_for_each(|feature| {
-                succeed("outrider enable", &mut self.enable(program, feature))
+            Part::Features => NEW_FEATURES.into_iter().try_for_each(|feature| {
+                let mut enable = Command::new(program);
+                enable.args(["enable", feature]).arg(self.cluster.volume.device());
+                succeed("outrider enable", &mut enable)
             }),
         }
     }
 
     /// Starts the workload on one directory, given by its path on each mount.
     fn work(&self, places: &[PathBuf]) -> Result<Process, Failure> {
-        let mut command = Command::new("env");
-        for (number, place) in places.iter().enumerate() {
-            command.arg(format!("MNT{number}={}", place.display()));
-        }
         let Options { seconds, seed, .. } = self.options;
-        command.arg(&self.torture).arg("--source").arg(root().join("core/src"));
-        command.args(["--seconds", &seconds.to_string()]);
-        command.args(["--seed", &(seed + u64::from(self.steps)).to_string()]);
+        let mut command = Command::new(PYTHON.program);
+        command.arg("-B").arg(root().join("tests/scripts/upgrade_load.py"));
+        command.args([seconds.to_string(), (seed + u64::from(self.steps)).to_string()]);
+        command.args(places);
         Process::supervise("work", &command, &Log::Printed)
     }
 

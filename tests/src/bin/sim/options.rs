@@ -49,7 +49,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) trace: bool,
     /// Run this scripted scenario instead.
-    #[arg(long, alias = "story")]
+    #[arg(long)]
     pub(crate) script: Option<String>,
     /// Activate this mutant in all nodes.
     #[cfg(debug_assertions)]

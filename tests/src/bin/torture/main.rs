@@ -1,10 +1,8 @@
-//! Checked workloads on real mounts under faults. `cargo xtask torture` runs them.
+//! The soak of the whole product. `cargo xtask product-soak` runs it.
 //!
-//! [`records`] works on given mounts of any version, without privileges, and allows no error.
 //! [`soak`] starts hosts of its own, which fail too, and reaches their mounts through an [`agent`].
 
 mod agent;
-mod records;
 mod request;
 mod soak;
 
@@ -16,31 +14,20 @@ use std::process::ExitCode;
 
 #[derive(Parser)]
 #[command(name = "torture", about = "Checks for lost writes while servers and hosts fail")]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-struct Arguments {
-    #[command(subcommand)]
-    role: Option<Role>,
-    #[command(flatten)]
-    records: Option<records::Options>,
-}
-
-#[derive(clap::Subcommand)]
 enum Role {
     /// Soak the whole product.
-    Soak(soak::Options),
+    Soak(Box<soak::Options>),
     /// Carry out a soak's requests on one host.
     Agent { dir: PathBuf, sockets: PathBuf },
 }
 
 fn main() -> ExitCode {
     outrider_api::panics::abort_on_panic();
-    let Arguments { role, records } = Arguments::parse();
-    let outcome = match role {
-        Some(Role::Soak(options)) => soak::run(&options).map_err(String::from),
-        Some(Role::Agent { dir, sockets }) => {
-            agent::run(&dir, &sockets).map_err(|it| it.to_string())
+    let outcome = match Role::parse() {
+        Role::Soak(options) => soak::run(&options).map_err(String::from),
+        Role::Agent { dir, sockets } => {
+            agent::run(&dir, &sockets).map_err(|error| error.to_string())
         }
-        None => records::run(&records.expect("--source is required")),
     };
     outcome.map_or_else(
         |error| {

@@ -29,7 +29,7 @@ use hosts::{FEATURES, Hosts, VOLUME_MIB};
 use outrider_cluster::Failure;
 use outrider_cluster::interrupt::Interrupt;
 use outrider_tests::sim::rng::Rng;
-use schedule::{Event, STEADY, Step, schedule};
+use schedule::{Event, FAILOVERS, STEADY, Step, schedule};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -60,7 +60,7 @@ enum HostKind {
     Nvme,
 }
 
-/// See `cargo xtask torture --help`.
+/// See `cargo xtask product-soak --help`.
 #[derive(clap::Args)]
 pub(crate) struct Options {
     #[arg(long)]
@@ -81,6 +81,10 @@ pub(crate) struct Options {
     events: Vec<Event>,
     #[arg(long)]
     steady: bool,
+    #[arg(long)]
+    failovers: bool,
+    #[arg(long, requires = "failovers")]
+    images: bool,
     #[arg(long)]
     corrupt: Option<ending::Corruption>,
     #[arg(long)]
@@ -125,6 +129,7 @@ impl Options {
 
     fn events(&self) -> &[Event] {
         match (&self.events[..], self.steady) {
+            _ if self.failovers => &FAILOVERS,
             ([], true) => &STEADY,
             ([], false) => Event::value_variants(),
             (chosen, _) => chosen,
@@ -174,6 +179,9 @@ struct Soak<'a> {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     if let Some(event) = options.events.iter().find(|it| !options.allows(**it)) {
         return Err(Failure(format!("these hosts cannot have the event {event}")));
+    }
+    if options.images && options.hosts != HostKind::Processes {
+        return Err(Failure::new("--images needs processes as hosts"));
     }
     let interrupt = Interrupt::catch()?;
     let mut hosts: Box<dyn Hosts> = match options.hosts {
@@ -272,7 +280,7 @@ impl<'a> Soak<'a> {
         self.recover()?;
         for Step { event, meanwhile, mut rng } in steps.filter(|it| options.allows(it.event)) {
             self.sleep(rng.span(every / 2, every * 3 / 2))?;
-            self.happen(event, meanwhile, &mut rng)?;
+            self.happen(event, meanwhile.filter(|_| !options.failovers), &mut rng)?;
             // The workers overwrite their files, which would otherwise stay without checksums.
             let host = rng.below(self.clients.len() as u64) as usize;
             self.run(host, "outrider checksums add -r --idle 0 $MOUNT/load")?;

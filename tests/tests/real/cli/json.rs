@@ -145,7 +145,7 @@ fn typed_paths(path: &str, value: &Value) -> Vec<String> {
     vec![format!("{path} {kind}")]
 }
 
-/// The list has what 8b8c065, 5c2bacd8 and 8372550c print for such a volume.
+/// The list has the fields that scripts may rely on, for such a volume.
 #[test]
 fn reports_keep_their_released_fields() {
     let Some(volume) = Volume::make("64M") else { return };
@@ -154,7 +154,7 @@ fn reports_keep_their_released_fields() {
     fs::File::open(at.join("f")).unwrap().sync_all().unwrap();
     volume.await_paths();
     let mut missing: BTreeSet<&str> =
-        include_str!("../../../releases/json-fields.txt").lines().collect();
+        include_str!("json-fields.txt").lines().collect();
     for command in ["status", "df", "stat", "statfs", "locks", "print", "check", "scrub"] {
         let path = if ["print", "check"].contains(&command) { volume.device() } else { at.clone() };
         typed_paths(command, &printed(&[command], &path, &[]))

@@ -185,6 +185,9 @@ fn every_test_file_is_a_module() {
         let parent = parent.iter().find_map(|path| std::fs::read_to_string(path).ok()).unwrap();
         for entry in std::fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
+            if path.extension().is_some_and(|extension| extension != "rs") {
+                continue;
+            }
             let name = path.file_stem().unwrap().to_str().unwrap();
             let is_declared = name == "main" || parent.contains(&format!("mod {name};\n"));
             assert!(is_declared, "{}", path.display());

@@ -193,7 +193,8 @@ impl Soak<'_> {
             let fenced = format!("outrider fenced $DEVICE {} 2>&1 || true", self.clients[slot]);
             self.run(slot, &fenced)?;
         }
-        if is_host && outage == Outage::Pause && self.options.hosts == HostKind::Processes {
+        let has_watchdog = is_host && !self.options.images;
+        if has_watchdog && outage == Outage::Pause && self.options.hosts == HostKind::Processes {
             self.restart_if_killed(slot)?;
         }
         Ok(())
@@ -386,6 +387,7 @@ impl Soak<'_> {
             // That notice lasts a minute, which would leave time for few events.
             self.wait_healthy(Some("recent-eviction"))?;
         }
-        self.usage.record(&*self.hosts, self.clients.len())
+        let roles = if self.options.images { 1 } else { 2 };
+        self.usage.record(&*self.hosts, self.clients.len(), roles)
     }
 }

@@ -1,6 +1,7 @@
 //! What the soak needs of its hosts, of either kind.
 //!
-//! Host N has a mount, and the server of slot N. The image has the next slot.
+//! Host N has a mount, and the server of slot N. The image has the next slot, or with
+//! `--images` all of them.
 
 use super::symptoms::NodeLog;
 use outrider_cluster::Failure;
@@ -12,8 +13,7 @@ use std::path::PathBuf;
 /// The size of a new volume. It is small, so that its blocks are reused often.
 pub(super) const VOLUME_MIB: u64 = 256;
 /// The features that mkfs does not enable by default.
-pub(super) const FEATURES: &str =
-    "quotas,wire-encryption,clones,snapshots,snapshot-holds,metadata-quotas";
+pub(super) const FEATURES: &str = "quotas,wire-encryption,clones,snapshots,metadata-quotas";
 
 /// Starts a program on a host, and returns a socket with its input and output.
 pub(super) type Connector = Box<dyn Fn(usize) -> io::Result<OwnedFd> + Send + Sync>;

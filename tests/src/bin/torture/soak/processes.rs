@@ -89,7 +89,10 @@ impl Processes {
         let slots: Vec<_> = servers.iter().flat_map(|it| &it.host).map(|it| it.address).collect();
         mkfs(&program, &disk, &slots, &options.mkfs().split(' ').collect::<Vec<_>>())?;
         let (image, setup) = (options.server_image.clone(), Setup::new(Machine::Q35, ""));
-        servers[usize::from(hosts)].image = Some(Image::new(image, setup, None, volume)?);
+        let image = Image::new(image, setup, None, volume)?;
+        for server in servers.iter_mut().skip(if options.images { 0 } else { hosts.into() }) {
+            server.image = Some(image.clone());
+        }
         for node in servers.iter_mut().chain(mounts) {
             node.log = Log::File(node.at.with_extension("log"));
             node.program.clone_from(&start_node);
@@ -223,6 +226,7 @@ impl Hosts for Processes {
     fn node_logs(&self) -> Vec<NodeLog> {
         let hosts = self.cluster.mounts.iter().zip(&self.cluster.servers).enumerate();
         let nodes = hosts.flat_map(|(host, (mount, server))| [(host, mount), (host, server)]);
+        let nodes = nodes.filter(|(_, node)| node.image.is_none());
         nodes.map(|(host, node)| NodeLog::new(host, node.at.with_extension("log"))).collect()
     }
 

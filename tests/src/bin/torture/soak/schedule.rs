@@ -64,6 +64,9 @@ pub(super) const STEADY: [Event; 13] = [
     Resize,
 ];
 
+/// The events after which the same clients go on within seconds, and no request may fail.
+pub(super) const FAILOVERS: [Event; 3] = [ServerCrash, Partition, Pause];
+
 impl Event {
     /// The events that can happen during this one. None of them has to wait for its end.
     fn admits(self) -> &'static [Event] {

@@ -42,10 +42,16 @@ pub(super) fn sample(
 pub(super) struct Usage(BTreeMap<(&'static str, usize), Vec<Sample>>);
 
 impl Usage {
-    pub(super) fn record(&mut self, hosts: &dyn Hosts, count: usize) -> Result<(), Failure> {
+    /// Samples `count` hosts. Each must have processes in this many `roles`.
+    pub(super) fn record(
+        &mut self,
+        hosts: &dyn Hosts,
+        count: usize,
+        roles: usize,
+    ) -> Result<(), Failure> {
         for host in 0..count {
             let samples = sample(hosts, host)?;
-            if samples.len() < 2 {
+            if samples.len() < roles {
                 return Err(Failure(format!("host {host} runs only {:?}", samples.keys())));
             }
             samples

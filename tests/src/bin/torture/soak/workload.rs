@@ -7,7 +7,7 @@
 //!   [`resting`] or [`growing`].
 //! * A get precedes each put, so that no loss is overwritten unseen.
 //! * A request that takes longer than `longest` fails the run, on any host. A lasting outage adds
-//!   its own length to that.
+//!   its own length to that. A run of a program or a backup has at least [`LONGEST_RUN_MIN`].
 //! * Each object of a program has a worker of its own, so that events meet the programs at work.
 
 mod growing;
@@ -38,6 +38,8 @@ const WORKERS_PER_HOST: usize = 2;
 const FSX_OPERATIONS: [u64; 2] = [400, 20];
 /// The same for the transactions of SQLite.
 const SQLITE_TRANSACTIONS: [u64; 2] = [16, 1];
+/// The least time allowed for a run of a program or a backup, which makes thousands of calls.
+const LONGEST_RUN_MIN: Duration = Duration::from_secs(60);
 /// The pause of a worker after a failed request.
 const BACKOFF: Duration = Duration::from_millis(300);
 /// How long a pass of a backup may go on after a command beside it has failed.
@@ -505,7 +507,9 @@ impl Workload {
         self.longest_ms.fetch_max(begun.elapsed().as_millis() as u64, SeqCst);
         let [failing, full, reloading, stalling] =
             conditions.map(|(it, then)| it.has_held_since(then));
-        let longest = self.longest + LASTING * u32::from(stalling);
+        let is_run = request.kind().is_program() || request.verb == Verb::Backup;
+        let longest = if is_run { self.longest.max(LONGEST_RUN_MIN) } else { self.longest };
+        let longest = longest + LASTING * u32::from(stalling);
         let kind = request.label();
         let counted = match &reply {
             _ if begun.elapsed() >= longest => {
