@@ -14,3 +14,4 @@ pub mod platform;
 pub mod size;
 pub mod sync;
 pub mod sys;
+pub mod table;

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
-use unicode_width::UnicodeWidthStr;
+
+pub(crate) use outrider_hosted::table::{column_widths, table};
 
 /// Clears the terminal.
 pub(crate) const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -49,23 +50,6 @@ pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
         write_value(&mut text, report, 0);
     }
     put(text.as_bytes())
-}
-
-/// Appends rows with aligned columns.
-pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
-    let widths = column_widths(rows);
-    for row in rows {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| cell.clone() + &" ".repeat(width - cell.width()));
-        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
-}
-
-/// The width of each column of a table on a terminal.
-pub(crate) fn column_widths(rows: &[Vec<String>]) -> Vec<usize> {
-    (0..).map_while(|at| rows.iter().filter_map(|row| Some(row.get(at)?.width())).max()).collect()
 }
 
 /// The header row of a table.

@@ -6,29 +6,26 @@
 //! * The line is erased before any other output.
 
 use crate::size;
+use indicatif::{ProgressBar, ProgressStyle};
 use outrider_hal::BLOCK_BYTES;
 use outrider_repair::{Phase, Progress as Step};
-use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
 /// The delay before the first update, and between updates.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Returns to the start of the line and erases it.
-const WIPE: &str = "\r\x1b[K";
-
-/// The width of a bar, in columns.
-const BAR: usize = 30;
+const BAR: &str = "[{bar:30}] {percent:>3}% {wide_msg}";
+const LINE: &str = "{wide_msg}";
 
 pub(crate) struct Progress {
-    /// Time of the next update; `None` if standard error is not a terminal.
-    next: Option<Instant>,
-    is_shown: bool,
+    /// Time of the next update.
+    next: Instant,
+    /// Dropping this erases the line.
+    shown: Option<ProgressBar>,
 }
 
 impl Progress {
     pub(crate) fn new() -> Progress {
-        let next = stderr().is_terminal().then(|| Instant::now() + PAUSE);
-        Progress { next, is_shown: false }
+        Progress { next: Instant::now() + PAUSE, shown: None }
     }
 
     /// Runs `work`, and shows the progress that it reports as a bar.
@@ -39,44 +36,45 @@ impl Progress {
 
     /// Updates the bar if an update is due.
     pub(crate) fn show_bar(&mut self, step: Step) {
-        self.show(|| bar(step));
+        self.update(Some(step), || step.phase.name().to_owned());
     }
 
     /// The same, with the amount of data if the step counts that.
     pub(crate) fn show_transfer(&mut self, step: Step) {
-        let [done, total] = [step.done, step.total].map(|it| it.saturating_mul(BLOCK_BYTES as u64));
-        self.show(|| match step.phase {
-            Phase::Plan | Phase::Runs => bar(step),
-            _ => format!("{}: {} of {}", bar(step), size::show(done), size::show(total)),
+        let amount = |blocks: u64| size::show(blocks.saturating_mul(BLOCK_BYTES as u64));
+        let name = step.phase.name();
+        self.update(Some(step), || match step.phase {
+            Phase::Plan | Phase::Runs => name.to_owned(),
+            _ => format!("{name}: {} of {}", amount(step.done), amount(step.total)),
         });
     }
 
     /// Erases the line, until the next update.
     pub(crate) fn erase(&mut self) {
-        if std::mem::take(&mut self.is_shown) {
-            let _ = write!(stderr(), "{WIPE}");
-        }
+        self.shown = None;
     }
 
     /// Updates the line if an update is due.
     pub(crate) fn show(&mut self, line: impl FnOnce() -> String) {
-        let now = Instant::now();
-        if self.next.is_some_and(|next| next <= now) {
-            self.next = Some(now + PAUSE);
-            self.is_shown = true;
-            // A closed terminal must not end the command.
-            let _ = write!(stderr(), "{WIPE}{}", line());
-        }
+        self.update(None, line);
     }
-}
 
-fn bar(Step { phase, done, total }: Step) -> String {
-    let percent = (done.saturating_mul(100) / total.max(1)).min(100) as usize;
-    format!("[{:BAR$}] {percent:3}% {}", "#".repeat(percent * BAR / 100), phase.name())
-}
+    fn update(&mut self, step: Option<Step>, message: impl FnOnce() -> String) {
+        let now = Instant::now();
+        if now < self.next {
+            return;
+        }
+        self.next = now + PAUSE;
 
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.erase();
+        let style = ProgressStyle::with_template(if step.is_some() { BAR } else { LINE });
+        let shown = self.shown.get_or_insert_with(ProgressBar::no_length);
+        shown.set_style(style.expect("the templates are valid").progress_chars("# "));
+        if let Some(step) = step {
+            shown.update(|state| {
+                state.set_len(step.total.max(1));
+                state.set_pos(step.done);
+            });
+        }
+        shown.set_message(message());
     }
 }

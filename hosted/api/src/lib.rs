@@ -52,6 +52,8 @@ pub mod shell;
 mod sys;
 mod tags;
 #[doc(hidden)]
+pub mod text;
+#[doc(hidden)]
 pub mod time_units;
 mod volume;
 mod waiters;

@@ -12,6 +12,7 @@ use super::Server;
 use super::uploads::Uploads;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
+use outrider_api::text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(super) fn open(bucket: &str, options: &Server) -> Result<Clients, String> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let mut settings: Settings = environment.collect();
     settings.extend(options.endpoint.clone().map(|url| (ENDPOINTS[0].into(), url)));
-    let settings = with_profile(settings, &|path| std::fs::read_to_string(path))?;
+    let settings = with_profile(settings, &|path| Ok(text::decode(&std::fs::read(path)?)))?;
     let endpoint = check(&settings, options)?;
     let mut client = ClientOptions::new().with_timeout_disabled();
     if let Some(path) = settings.get("AWS_CA_BUNDLE") {
@@ -128,14 +129,8 @@ fn with_profile(
             if services.is_empty() {
                 return Err(format!("{path} has no section [services {name}]; correct it"));
             }
-            // A name without a value begins the settings of a service.
-            let after = services
-                .iter()
-                .skip_while(|(name, value)| name != "s3" || !value.is_empty())
-                .skip(1);
-            let mut own = after.take_while(|(_, value)| !value.is_empty());
-            let url = own.find(|(name, _)| *name == "endpoint_url");
-            settings.extend(url.map(|(_, url)| (ENDPOINTS[0].into(), (*url).into())));
+            let url = services.into_iter().find(|(name, _)| name == "endpoint_url");
+            settings.extend(url.map(|(_, url)| (ENDPOINTS[0].into(), url)));
         }
         for (name, value) in pairs {
             let name = format!("AWS_{}", name.trim_start_matches("aws_").to_ascii_uppercase());
@@ -145,7 +140,7 @@ fn with_profile(
                 name => KEYS.contains(&name) && !has_keys,
             };
             if is_wanted && !value.is_empty() {
-                settings.entry(name).or_insert_with(|| value.to_owned());
+                settings.entry(name).or_insert(value);
             }
         }
     }

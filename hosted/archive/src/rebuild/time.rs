@@ -4,7 +4,7 @@ use crate::daemon::now_ms;
 use chrono::{DateTime, Datelike, Local, NaiveDate, NaiveDateTime};
 use std::process::Command;
 
-/// Each may be followed by a zone.
+/// Those of stat(1), and of date(1) in the English locales. Each may be followed by a zone.
 const FORMATS: [&str; 11] = [
     "%F %T%.f",
     "%FT%T%.f",
@@ -34,12 +34,20 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
     // A fraction can follow a comma.
     let rest = words.join(" ").replace(',', ".").replace(". ", ", ");
     let millis = match zones[..] {
-        [] => with_offset(&rest).or_else(|| local(&rest).next()),
+        [] => match (with_offset(&rest), naive(&rest)) {
+            (None, Some(time)) => Some(only_local(time)?),
+            (millis, _) => millis,
+        },
         ["UTC" | "GMT"] => with_offset(&format!("{rest}Z")),
         [offset] if offset.starts_with(['+', '-']) => with_offset(&format!("{rest}{offset}")),
-        [zone] if local(&rest).next().is_some() => {
+        [zone] if let Some(time) = naive(&rest) => {
             let other = || format!("{zone} is not this host's zone; give its offset, as in +0100");
-            Some(local(&rest).find(|millis| is_local_zone(zone, *millis)).ok_or_else(other)?)
+            Some(
+                local(time)
+                    .into_iter()
+                    .find(|millis| is_local_zone(zone, *millis))
+                    .ok_or_else(other)?,
+            )
         }
         _ => None,
     };
@@ -52,17 +60,32 @@ fn with_offset(text: &str) -> Option<i64> {
     Some(time.or(DateTime::parse_from_str(text, "@%s%.f").ok())?.timestamp_millis())
 }
 
-/// The times that a text means in the local zone: two if the clocks were turned back then.
-fn local(text: &str) -> impl Iterator<Item = i64> {
+/// A time without a zone.
+fn naive(text: &str) -> Option<NaiveDateTime> {
     let parse = |text: &str, format: &str| NaiveDateTime::parse_from_str(text, format).ok();
     let midnight = || NaiveDate::parse_from_str(text, "%F").ok()?.and_hms_opt(0, 0, 0);
     // A log has no year, and no entry of tomorrow.
     let (today, logged) = (Local::now().date_naive(), "%Y %b %e %T%.f");
     let in_year = |back| parse(&format!("{} {text}", today.year() - back), logged);
     let of_log = || (0..2).filter_map(in_year).find(|time| time.date() <= today);
-    let time = FORMATS.iter().find_map(|it| parse(text, it)).or_else(midnight).or_else(of_log);
-    let both = time.map(|it| it.and_local_timezone(Local)).map(|it| [it.earliest(), it.latest()]);
-    both.into_iter().flatten().flatten().map(|time| time.timestamp_millis())
+    FORMATS.iter().find_map(|format| parse(text, format)).or_else(midnight).or_else(of_log)
+}
+
+/// The instants at which the local clocks showed a time: two if they were turned back then.
+fn local(time: NaiveDateTime) -> Vec<i64> {
+    let both = time.and_local_timezone(Local).map(|time| time.timestamp_millis());
+    let mut instants = Vec::from_iter(both.earliest().into_iter().chain(both.latest()));
+    instants.dedup();
+    instants
+}
+
+fn only_local(time: NaiveDateTime) -> Result<i64, String> {
+    let cause = match local(time)[..] {
+        [millis] => return Ok(millis),
+        [] => "skipped that time",
+        _ => "showed that time twice",
+    };
+    Err(format!("the clocks of this host's zone {cause}; add its offset, as in +0100"))
 }
 
 /// Whether date(1) prints this zone for a time. An abbreviation can stand for several zones.

@@ -3,7 +3,11 @@
 use crate::error::{Context, Result};
 use crate::volume::claims::{LOST_OWNER, Record};
 use outrider_api::escape::plain;
+use outrider_hosted::table::{column_widths, table};
 use std::io::Write;
+
+/// The column that is aligned to the right.
+const SIZE: usize = 2;
 
 /// A directory's name, its owner, its size, and a last column.
 pub(super) fn row(name: String, record: Option<Record>, last: Option<String>) -> [String; 4] {
@@ -14,15 +18,15 @@ pub(super) fn row(name: String, record: Option<Record>, last: Option<String>) ->
     [name, owner, bytes.to_string(), last]
 }
 
-/// Prints rows that begin as those of [`row`] do.
+/// Prints a heading, and rows that begin as those of [`row`] do.
 pub(super) fn print<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<()> {
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    let widths: [usize; COLUMNS] = std::array::from_fn(width);
-    let cell = |(column, text): (usize, &String)| match (column, widths[column]) {
-        (2, width) => format!("{text:>width$}  "),
-        _ if column + 1 == COLUMNS => format!("{text}\n"),
-        (_, width) => format!("{text:width$}  "),
-    };
-    let text: String = rows.iter().flat_map(|row| row.iter().enumerate().map(cell)).collect();
+    let mut rows: Vec<Vec<String>> = rows.iter().map(|row| row.to_vec()).collect();
+    let width = column_widths(&rows)[SIZE];
+    for row in &mut rows {
+        row[SIZE] = format!("{:>width$}", row[SIZE]);
+    }
+
+    let mut text = String::new();
+    table(&mut text, &rows);
     std::io::stdout().write_all(text.as_bytes()).cannot("print the result")
 }

@@ -11,18 +11,17 @@
 //!
 //! * A file reads the same with any line endings, a byte order mark, UTF-16, blank lines, a header,
 //!   or fields separated by tabs, commas or semicolons, as spreadsheets save them.
-//! * A header gives the order of the columns for the lines after it. One that begins with `kind`
-//!   may have unknown titles, unless they suggest another order or unit.
+//! * A header gives the order of the columns for the lines after it. Its titles are exact.
 //! * A line that has any other form is an error, never a guess.
 //! * No file, not even an endless one, takes unbounded memory or gives a long message.
 
 mod header;
 
 use super::names::{check_limitable, parse_account, parse_blocks, parse_inodes};
-use header::Columns;
+use header::{Columns, Splitter};
+use outrider_api::text::decode;
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
@@ -81,23 +80,24 @@ pub(super) fn parse(file: &[u8], project: FindProject<'_>) -> Result<Vec<Line>, 
     let text = decode(file);
     let (mut lines, mut seen) = (Vec::new(), BTreeMap::new());
     let mut columns = Columns::USUAL;
-    for (line, number) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
+    let mut splitter = Splitter::new();
+    for (line, number) in text.lines().zip(1..) {
         let line = line.trim_start_matches('\u{feff}').trim();
         let bad = |why| (number, shorten(why));
         if line.starts_with('#') {
-            columns.check_comment(line).map_err(bad)?;
+            columns.check_comment(&mut splitter, line).map_err(bad)?;
             continue;
         }
         if line.len() > LINE_BYTES_MAX {
             let kib = LINE_BYTES_MAX >> 10;
             return Err((number, format!("it has over {kib} KiB; write one account per line")));
         }
-        if let Some(header) = Columns::of_header(line) {
+        if let Some(header) = Columns::of_header(&mut splitter, line) {
             columns = header.map_err(bad)?;
             continue;
         }
-        let Some(fields) = columns.fields(line).map_err(bad)? else { continue };
-        let line = parse_line(number, fields, project).map_err(bad)?;
+        let Some(fields) = columns.fields(&mut splitter, line).map_err(bad)? else { continue };
+        let line = parse_line(number, &fields, project).map_err(bad)?;
         if let Some(first) = seen.insert(line.subject, number) {
             return Err((number, format!("{} is also in line {first}; remove one", line.subject)));
         }
@@ -115,20 +115,12 @@ fn shorten(message: String) -> String {
     }
 }
 
-fn decode(file: &[u8]) -> Cow<'_, str> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units).into()
-    };
-    match file {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file),
-    }
-}
-
-fn parse_line(number: usize, fields: [&str; 4], project: FindProject<'_>) -> Result<Line, String> {
-    let [kind, name, blocks, inodes] = fields;
+fn parse_line(
+    number: usize,
+    fields: &[String; 4],
+    project: FindProject<'_>,
+) -> Result<Line, String> {
+    let [kind, name, blocks, inodes] = fields.each_ref().map(String::as_str);
     let known = AccountKind::ALL.into_iter().find(|known| kind.eq_ignore_ascii_case(known.name()));
     let subject = match known.ok_or_else(|| format!("{kind:?} is not user, group or project"))? {
         AccountKind::Project if name.starts_with('/') => project(name)?,
@@ -168,11 +160,10 @@ mod tests {
             format!("\n# limits\n{}", CLEAN.replace('\n', "  # note\n \n\n")),
             CLEAN.replace("00 ", "00\t\t").trim_end().to_owned(),
             csv.to_owned(),
-            csv.replace("Name,Bytes,Inodes", "ID,Size limit,max_files"),
-            format!("Kind\tUser\tByte limit\tInode limit\n{CLEAN}"),
+            format!("Kind\tName\tBytes\tInodes\n{CLEAN}"),
             format!("# kind name bytes inodes\n# kind of urgent\n{CLEAN}"),
             "kind name inodes bytes\nuser 1000 500 10G\ngroup 2000 7 -\nproject 4 - 4097".into(),
-            "id;note;type;files;size\n1000;a, b;user;500;10G\n2000;;group;7;-\n\
+            "name;comment;kind;inodes;bytes\n1000;a, b;user;500;10G\n2000;;group;7;-\n\
              /a b;;project;-;4097"
                 .into(),
             csv.replace(',', ";"),
@@ -199,43 +190,24 @@ mod tests {
     }
 
     #[test]
-    fn unknown_titles_are_refused_only_if_they_suggest_another_order_or_unit() {
-        let under = |header: &str| limits(format!("{header}\n{CLEAN}").as_bytes());
+    fn header_with_another_title_is_refused() {
         for header in [
-            "kind,username,bytes,inodes",
             "kind,uid,bytes,inodes",
             "Kind,Name,Disk space,Files",
             "kind;Benutzer;Platz;Dateien",
-            "kind,namespace,User quota,File count,Owner",
-            "kind,name,limit,limit",
-            "kind user name max bytes max files",
-            "kind\tlogin\tFile size\tNumber of files",
-            "kind,name,bytes",
-            "kind",
-        ] {
-            assert_eq!(under(header), under(""), "{header}");
-        }
-        for header in [
-            "kind,uid,inodes,bytes",
-            "kind,uid,maxfiles,other",
-            "kind,uid,other,Disk space",
-            "kind,limit,id,other",
-            "kind,uid,sizeGB,files",
-            "kind,uid,kbytes,files",
-            "kind,uid,blocks,files",
-            "kind,uid,bytes,files (k)",
-            "kind,uid,bytes,comment",
             "kind user name max files max bytes",
-            "uid,kind,bytes,inodes",
+            "kind\tname\tSize (GB)\tinodes",
+            "type,name,bytes,inodes",
         ] {
-            assert_eq!(under(header).expect_err(header).0, 1);
+            let (number, why) = limits(format!("{header}\n{CLEAN}").as_bytes()).expect_err(header);
+            assert!(number == 1 && why.contains("unknown column"), "{header}: {why}");
         }
         assert!(limits(b"kind name inodes bytes\n# kind of urgent").is_ok());
     }
 
     #[test]
     fn bad_line_is_refused_with_its_number() {
-        assert_eq!(limits(b"kind name bytes inodes note\nuser 5 10 1 000").unwrap_err().0, 2);
+        assert_eq!(limits(b"kind name bytes inodes comment\nuser 5 10 1 000").unwrap_err().0, 2);
         for (line, why) in [
             ("user 5 1G", "expected KIND"),
             ("user,5,1G,1,000", "expected KIND"),
@@ -245,7 +217,7 @@ mod tests {
             ("kind,name,size (GiB),inodes", "unknown column"),
             ("name,kind,bytes", "each of"),
             ("kind,name,inodes", "each of"),
-            ("kind,name,bytes,inodes,size", "each of"),
+            ("kind,name,bytes,inodes,bytes", "each of"),
             ("# kind name inodes bytes", "remove the #"),
             ("#N/A,user,1G,7", "correct that cell"),
             ("user,5,,7", "not a size"),

@@ -6,57 +6,105 @@
 //!   Otherwise an endpoint could be lost, and requests would go to Amazon.
 //! * No error quotes the file, which has secrets.
 
+use configparser::ini::Ini;
+
 /// The names, in lower case, and the values in a section. Nested settings count only for `s3`.
-pub(super) fn section<'t>(text: &'t str, wanted: &str) -> Result<Vec<(String, &'t str)>, String> {
-    let (mut pairs, mut is_inside) = (Vec::new(), None);
-    // The indentation of the last outer setting, and whether it begins those of another service.
-    let mut outer: Option<(usize, bool)> = None;
-    for (line, number) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
-        let line = line.trim_start_matches('\u{feff}');
-        let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
-        let expected = |form: &str| format!("line {number}: expected {form}; correct or remove it");
-        if line.is_empty() || line.starts_with(['#', ';']) {
-            continue;
-        }
-        let pair = line.split_once(['=', ':']).map(|(name, value)| (name.trim(), value));
-        if line.starts_with('[') || is_inside.is_none() || (pair.is_none() && line.ends_with(']')) {
-            let name = section_name(line).ok_or_else(|| expected("a section, as in [default]"))?;
-            (is_inside, outer) = (Some(name == wanted), None);
-            continue;
-        }
-        let parent = outer.filter(|(outer_indent, _)| indent > *outer_indent);
-        if is_inside == Some(false) || parent.is_some_and(|(_, is_foreign)| is_foreign) {
-            continue;
-        }
-        let is_name =
-            |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
-        let pair = pair.filter(|(name, _)| is_name(name));
-        let Some((name, value)) = pair else {
-            // The continuation of a command, which is never run.
-            if parent.is_some()
-                && pairs.last().is_some_and(|(name, _)| name == "credential_process")
-            {
+pub(super) fn section(text: &str, wanted: &str) -> Result<Vec<(String, String)>, String> {
+    // Files that were joined have a byte order mark in the middle.
+    let text = &text.replace('\u{feff}', "");
+    let mut pairs = Vec::new();
+    for (title, settings) in parse(text)? {
+        let is_wanted = section_name(&title) == wanted;
+        let expected = |form: &str, name: &str| {
+            let number = lines_of(text, &title, name).first().copied().unwrap_or(1);
+            format!("line {number}: expected {form}; correct or remove it")
+        };
+
+        for (name, value) in settings {
+            if title.is_empty() || value.is_none() && name.ends_with(']') {
+                return Err(expected("a section, as in [default]", &name));
+            }
+            if !is_wanted {
                 continue;
             }
-            return Err(expected("NAME = VALUE"));
-        };
-        let (name, value) = (name.to_ascii_lowercase(), bare(value));
-        if parent.is_none() {
-            outer = Some((indent, value.is_empty() && name != "s3"));
+            // The parser would keep only the last one.
+            if let [first, second, ..] = lines_of(text, &title, &name)[..] {
+                return Err(format!("line {second}: it repeats line {first}; remove one"));
+            }
+            let found = unfold(&name, value).map_err(|name| expected("NAME = VALUE", &name))?;
+            if wanted.starts_with("services ") && !found[0].1.is_empty() {
+                return Err(expected("a service, as in s3 =, or an indented setting", &name));
+            }
+            pairs.extend(found);
         }
-        pairs.push((name, value));
     }
     Ok(pairs)
 }
 
+/// The settings of a section. One without `=` has no value.
+type Settings = Vec<(String, Option<String>)>;
+
+/// The sections by their titles. Indented lines are further lines of the value before them.
+fn parse(text: &str) -> Result<Vec<(String, Settings)>, String> {
+    let mut parser = Ini::new_cs();
+    parser.set_default_section("");
+    parser.set_multiline(true);
+    // A secret may contain a comment's character.
+    parser.set_inline_comment_symbols(Some(&[]));
+    let sections = parser.read(text.to_owned())?.into_iter();
+    Ok(sections.map(|(title, settings)| (title, Vec::from_iter(settings))).collect())
+}
+
+/// A setting, and then those that are nested in it. The error is the name of an unclear one.
+fn unfold(name: &str, value: Option<String>) -> Result<Vec<(String, String)>, String> {
+    let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    let value = value.filter(|_| is_name).ok_or(name)?;
+    let (first, nested) = value.split_once('\n').unwrap_or((&value, ""));
+    let (lower_name, first) = (name.to_ascii_lowercase(), bare(first));
+    let is_foreign = first.is_empty() && lower_name != "s3";
+    let is_command = lower_name == "credential_process";
+
+    let mut pairs = vec![(lower_name, first.to_owned())];
+    if !is_foreign {
+        for (name, value) in parse(nested).map_err(|_| name)?.into_iter().flat_map(|(_, all)| all) {
+            match unfold(&name, value) {
+                // The continuation of a command, which is never run.
+                Err(_) if is_command => {}
+                found => pairs.extend(found?),
+            }
+        }
+    }
+    Ok(pairs)
+}
+
+/// The numbers of the least indented lines that have a setting of a section.
+fn lines_of(text: &str, title: &str, name: &str) -> Vec<usize> {
+    let mut section = "";
+    let mut found = Vec::new();
+    for (line, number) in text.lines().zip(1..) {
+        if let Some((inner, _)) =
+            line.trim().strip_prefix('[').and_then(|rest| rest.rsplit_once(']'))
+        {
+            section = inner.trim();
+        } else if section == title && line.split(['=', ':']).next().map(str::trim) == Some(name) {
+            found.push((line.len() - line.trim_start().len(), number));
+        }
+    }
+
+    let least = found.iter().map(|(indent, _)| *indent).min();
+    found.retain(|(indent, _)| Some(*indent) == least);
+    found.into_iter().map(|(_, number)| number).collect()
+}
+
 /// The name in `[NAME]` or `[profile NAME]`, or else both words.
-fn section_name(line: &str) -> Option<String> {
-    let name = line.strip_prefix('[')?.split_once(']')?.0.trim();
-    Some(match name.split_once(char::is_whitespace) {
+fn section_name(title: &str) -> String {
+    // The title ends at the last bracket, which may be in a comment.
+    let title = title.split(']').next().unwrap_or(title).trim();
+    match title.split_once(char::is_whitespace) {
         Some(("profile", name)) => bare(name).to_owned(),
         Some(("services", name)) => format!("services {}", bare(name)),
-        Some(_) | None => bare(name).to_owned(),
-    })
+        Some(_) | None => bare(title).to_owned(),
+    }
 }
 
 /// A value without its quotes, and without a comment that follows white space.
@@ -78,6 +126,7 @@ fn uncommented(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::section;
+    use outrider_api::text::decode;
 
     const CLEAN: &str = "[profile a]\nregion = north\nkey = #s;=:\n";
 
@@ -95,15 +144,29 @@ mod tests {
             CLEAN.replace(" a]", "\t\"a\" ]"),
             CLEAN.replace("region =", "Region:"),
         ] {
-            let expected = vec![("region".to_owned(), "north"), ("key".to_owned(), "#s;=:")];
-            assert_eq!(section(&text, "a"), Ok(expected), "{text:?}");
+            let expected = [("region", "north"), ("key", "#s;=:")];
+            let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            assert_eq!(section(&decode(text.as_bytes()), "a"), Ok(expected.to_vec()), "{text:?}");
         }
     }
 
     #[test]
     fn endpoint_of_another_service_is_skipped() {
         let pairs = section("[a]\nsts =\n endpoint_url = x\ns3 =\n endpoint_url = y", "a").unwrap();
-        assert_eq!(pairs.iter().map(|(_, value)| *value).collect::<String>(), "y");
+        assert_eq!(pairs.iter().map(|(_, value)| &**value).collect::<String>(), "y");
+    }
+
+    #[test]
+    fn endpoint_of_a_service_must_be_indented() {
+        let error = section("[services a]\ns3 =\nendpoint_url = x", "services a").unwrap_err();
+        assert!(error.starts_with("line 3:") && error.contains("indented"), "{error}");
+    }
+
+    #[test]
+    fn repeated_setting_is_refused() {
+        let error = section("[a]\ns3 =\n endpoint_url = x\ns3 =\n other = y", "a").unwrap_err();
+        assert_eq!(error, "line 4: it repeats line 2; remove one");
+        assert!(section("[b]\nurl = x\n[a]\nurl = y\ns3 =\n url = z", "a").is_ok());
     }
 
     #[test]
