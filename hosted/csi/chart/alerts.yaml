@@ -301,8 +301,6 @@ groups:
       - alert: OutriderMountPodDeleted
         expr: outrider_csi_stopping_mounts > 0
         for: 15m
-      - alert: OutriderReadOnlyNotEnforced
-        expr: outrider_csi_unprotected_targets > 0
       - alert: OutriderMetadataUnlimited
         expr: outrider_csi_metadata_unlimited > 0
         for: 1d

@@ -2,7 +2,7 @@
 device: ""
 # Format the disk, once, if it is blank. The path must be below /dev/disk/by-id.
 format: false
-# Use the existing volume with this UUID. It needs the features `quotas` and `settings`.
+# Use the existing volume with this UUID. It needs the feature `quotas`.
 uuid: ""
 # The most mounts of a new volume: one or two for each node. It cannot be raised later.
 clients: 256

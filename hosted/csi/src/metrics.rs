@@ -18,9 +18,6 @@ pub(crate) static CALLS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub(crate) static RELOAD_PENDING: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("outrider_csi_reload_pending", "1 until the mount runs the program of this image")
 });
-pub(crate) static UNPROTECTED_TARGETS: LazyLock<IntGauge> = LazyLock::new(|| {
-    gauge("outrider_csi_unprotected_targets", "Read-only targets that a runtime can make writable")
-});
 pub(crate) static STOPPING_MOUNTS: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("outrider_csi_stopping_mounts", "Deleted mount pods that still run"));
 pub(crate) static OUTDATED_MOUNTS: LazyLock<IntGauge> =

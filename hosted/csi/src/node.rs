@@ -64,7 +64,6 @@ pub(crate) fn run(options: Options) -> Result<()> {
     };
     let mut all = vec![GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER];
     all.extend((!recursive_fs_group).then_some(VOLUME_MOUNT_GROUP));
-    crate::metrics::UNPROTECTED_TARGETS.set(0);
     let written = Arc::new(Written::new(state.clone(), node.clone()));
     let targets = Targets::new(state.clone(), Arc::clone(&written));
     let statistics = Statistics::new(state.clone());

@@ -1,6 +1,6 @@
 """The chart's values: those that it refuses, and those that no other check installs."""
 
-from commands import expect, expect_equal, expect_refusal, run
+from commands import expect, expect_refusal, run
 from disk import DEVICE
 from release import CHART, Release
 
@@ -73,12 +73,8 @@ def check(_: Release) -> None:
 
 
 def check_snapshots() -> None:
-    # `null` removes a value, as `--reuse-values` does for those that a release did not have.
-    for values in "snapshots.enabled=false", "snapshots=null":
-        for text in "OUTRIDER_VOLUME_SNAPSHOTS", "snapshot.storage.k8s.io":
-            expect(text not in render(values), f"{values} gives {text}")
-    values = "snapshots.enabled=true,snapshots.perClaim=null,snapshots.deadline=null"
-    expect_equal("the templates' defaults", render(values), render("snapshots.enabled=true"))
+    for text in "OUTRIDER_VOLUME_SNAPSHOTS", "snapshot.storage.k8s.io":
+        expect(text not in render("snapshots.enabled=false"), f"without snapshots, it has {text}")
     values = "snapshots.enabled=true,snapshots.class=true,storageClass.name=shared"
     manifests = render(values, "--set", "--api-versions=snapshot.storage.k8s.io/v1")
     named = 'kind: VolumeSnapshotClass\nmetadata:\n  name: "shared"'

@@ -1,8 +1,3 @@
-{{/*
-With --reuse-values, the values that version 0.3 lacks are missing. So templates have defaults
-for later values.
-*/}}
-
 {{- define "outrider.driver" -}}
 {{ .Release.Name }}.csi.outrider
 {{- end }}
@@ -13,7 +8,7 @@ for later values.
 
 {{/* The directory with the mount and its program, at the same path on the node and in pods. */}}
 {{- define "outrider.state" -}}
-{{ .Values.stateDir | default "/var/lib/outrider" }}/{{ .Release.Name }}
+{{ .Values.stateDir }}/{{ .Release.Name }}
 {{- end }}
 
 {{- define "outrider.anyAddress" -}}

@@ -62,23 +62,21 @@ spec:
             {{- include "outrider.env" . | nindent 12 }}
             - {name: OUTRIDER_DRIVER, value: {{ include "outrider.driver" . }}}
             - {name: OUTRIDER_RELEASE, value: {{ quote .Release.Name }}}
-            {{- if hasKey .Values.controller "trashMinFreePercent" }}
             - name: OUTRIDER_TRASH_MIN_FREE_PERCENT
               value: {{ quote .Values.controller.trashMinFreePercent }}
-            {{- end }}
-            {{- range $task, $default := dict "scrub" true "autoSnapshots" false }}
-            {{- $values := get $.Values $task | default dict }}
-            {{- if dig "enabled" $default $values }}
+            {{- range $task := list "autoSnapshots" "scrub" }}
+            {{- $values := get $.Values $task }}
+            {{- if $values.enabled }}
             - name: OUTRIDER_{{ snakecase $task | upper }}
               value: {{ $values.options | default list | toJson | quote }}
             {{- end }}
             {{- end }}
-            {{- if (.Values.snapshots).enabled }}
+            {{- if .Values.snapshots.enabled }}
             - {name: OUTRIDER_VOLUME_SNAPSHOTS, value: "true"}
             - name: OUTRIDER_SNAPSHOTS_PER_CLAIM
-              value: {{ .Values.snapshots.perClaim | default 64 | int | quote }}
+              value: {{ .Values.snapshots.perClaim | int | quote }}
             - name: OUTRIDER_SNAPSHOT_DEADLINE
-              value: {{ .Values.snapshots.deadline | default "4h" | quote }}
+              value: {{ .Values.snapshots.deadline | quote }}
             {{- end }}
             {{- with $labels }}
             - {name: OUTRIDER_NODE_LABELS, value: {{ join "," . | quote }}}

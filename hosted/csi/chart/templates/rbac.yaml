@@ -7,7 +7,7 @@ rules:
     verbs: [get, list, watch, create, patch, delete]
   - {apiGroups: [""], resources: [events], verbs: [create, patch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
-  {{- if (.Values.snapshots).enabled }}
+  {{- if .Values.snapshots.enabled }}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents]
     verbs: [get, list, watch, patch]
@@ -31,7 +31,7 @@ rules:
 {{ include "outrider.account" (list . "unused") }}
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
-  {{- if (.Values.snapshots).enabled }}
+  {{- if .Values.snapshots.enabled }}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
   {{- end }}
 {{- if .Values.server.replicas }}

@@ -29,7 +29,7 @@ parameters: {{ toJson . }}
 mountOptions: {{ toJson . }}
 {{- end }}
 {{- end }}
-{{- if (.Values.snapshots).class }}
+{{- if .Values.snapshots.class }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass

@@ -25,7 +25,7 @@
 {{- if and (or .metrics.podMonitor .metrics.prometheusRule) (not .metrics.enabled) }}
 {{- fail "metrics.podMonitor and metrics.prometheusRule need metrics.enabled" }}
 {{- end }}
-{{- if (.snapshots).class }}
+{{- if .snapshots.class }}
 {{- if not .snapshots.enabled }}
 {{- fail "snapshots.class needs snapshots.enabled" }}
 {{- end }}

@@ -79,7 +79,7 @@ impl Purge {
     fn step(&mut self) -> Result<usize> {
         let volume = self.controller.state().volume()?;
         let (trash, mut due) = (Trash::open(&volume)?, Vec::new());
-        let result = metadata_quotas::warn_if_missing(&volume)
+        let result = metadata_quotas::measure(&volume)
             .and(self.expiry.step(&trash, &mut due))
             .and(self.expire(&trash, &due))
             .and(self.expire_early(&volume, &trash));

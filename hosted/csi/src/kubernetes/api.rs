@@ -138,17 +138,14 @@ impl Api {
         after: Option<String>,
         mut on_object: impl FnMut(&Value),
     ) -> Result<Option<String>> {
-        let mut after = match after.map_or_else(|| self.list(collection, &mut on_object), Ok) {
-            // The chart of version 0.3 lets the controller watch claims, but not list them.
-            Err(error) if error.code() == Code::PermissionDenied => None,
-            result => Some(result?),
-        };
-        // Version 0 gives all objects, in any order. With bookmarks it would ask for a streaming
-        // list, which not every etcd supports.
-        let resumed = |version| format!("{}&allowWatchBookmarks=true", query_value(version));
-        let (start, seconds) = (after.as_deref().map_or("0".into(), resumed), WATCH_TIME.as_secs());
-        let path =
-            format!("{collection}?watch=true&resourceVersion={start}&timeoutSeconds={seconds}");
+        let start = after.map_or_else(|| self.list(collection, &mut on_object), Ok)?;
+        let query = format!(
+            "watch=true&resourceVersion={}&allowWatchBookmarks=true&timeoutSeconds={}",
+            query_value(&start),
+            WATCH_TIME.as_secs()
+        );
+        let mut after = Some(start);
+        let path = format!("{collection}?{query}");
         let request = self.request(Method::GET, &path)?.timeout(WATCH_TIME + REQUEST_TIMEOUT);
         let events = self.send(request)?;
         for event in serde_json::Deserializer::from_reader(BufReader::new(events)).into_iter() {

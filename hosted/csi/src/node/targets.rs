@@ -10,7 +10,7 @@
 //!   the node's own disk. So is a read-only one whose volume has become writable.
 
 use super::bind::bind;
-use super::read_only::{self, Unprotected};
+use super::read_only;
 use super::written::Written;
 use crate::error::{Context, Result, unless};
 use crate::grpc::access::Access;
@@ -34,19 +34,12 @@ pub(super) struct Targets {
     calls: InProgress,
     /// Held from reading the mount table until the new target is in it.
     attaching: Mutex<()>,
-    unprotected: Unprotected,
     written: Arc<Written>,
 }
 
 impl Targets {
     pub(super) fn new(state: State, written: Arc<Written>) -> Targets {
-        Targets {
-            state,
-            written,
-            calls: InProgress::default(),
-            attaching: Mutex::new(()),
-            unprotected: Unprotected::default(),
-        }
+        Targets { state, written, calls: InProgress::default(), attaching: Mutex::new(()) }
     }
 
     pub(super) fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
@@ -68,9 +61,6 @@ impl Targets {
             let is_final = error.code() == Code::AlreadyExists || mount_at(&target)?.is_none();
             return Err(if is_final { error } else { Status::unavailable(error.message()) });
         }
-        let is_unprotected =
-            needs_superblock && mount_at(&target)?.is_some_and(|it| it.is_writable);
-        self.unprotected.update(&target, is_unprotected);
         Ok(Empty {})
     }
 
@@ -94,8 +84,8 @@ impl Targets {
                 claims::assign_group(&volume, &data, group)?;
             }
         }
-        if needs_superblock && let Some(volume) = read_only::open(&self.state)? {
-            data = claims::open(&volume, source)?;
+        if needs_superblock {
+            data = claims::open(&read_only::open(&self.state)?, source)?;
         }
         let attach = || self.attach(source, &data, target, access);
         match source {
@@ -159,7 +149,6 @@ impl Targets {
         let target = target_path(&self.state, &request.path)?;
         let _call = self.calls.begin(&target.to_string_lossy())?;
         detach(&target)?;
-        self.unprotected.update(&target, false);
         unless(Errno::NOENT, rmdir(&target)).cannot(format!("remove {target:?}"))?;
         if let Some(name) = Name::of_id(&request.volume_id, self.state.uuid()) {
             self.written.await_release(&name)?;

@@ -9,7 +9,7 @@ use crate::kubernetes::objects::is_terminating;
 use serde_json::Value;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Kubelet may give the critical pods of a node only a few seconds to shut down.
 const DISMISSAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,12 +56,8 @@ impl Pod {
     pub(super) fn wait_until_dismissed(&self, has_local_mounts: impl Fn() -> Result<bool>) {
         let mut errors = ErrorLog::default();
         loop {
-            let is_deleted = self.is_deleted().or_else(|error| match error.code() {
-                // A rollback to the chart of version 0.3 leaves this right. An uninstall does not.
-                Code::PermissionDenied => Ok(!self.record()?.object.is_null()),
-                _ => Err(error),
-            });
-            let is_dismissed = is_deleted
+            let is_dismissed = self
+                .is_deleted()
                 .and_then(|is_deleted| Ok(is_deleted || self.will_move()? && !has_local_mounts()?));
             if errors.check(is_dismissed) == Some(true) {
                 return;

@@ -7,7 +7,6 @@
 //! * A copy of a claim, as from a backup, has the record without the limits. It gets them before
 //!   it is published for writing.
 //! * `Record::bytes` never falls, and is never above the limit.
-//! * Version 0.3 can read every record. It ignores the fields that it does not know.
 
 use super::dir::Dir;
 use super::id::{CLAIMS, DATA, Name, Source, TOP, TRASH};
@@ -71,7 +70,7 @@ pub(crate) const LOST_OWNER: Owner = (String::new(), String::new());
 
 /// Creates a claim unless it exists, and returns its record.
 pub(crate) fn create(volume: &Mounted, name: &Name, record: Record) -> Result<Record> {
-    metadata_quotas::enable_if_new(volume)?;
+    metadata_quotas::enable(volume)?;
     let _lock = volume.lock(Lock::Claims)?;
     if let Some((claim, existing)) = find(volume, name)? {
         return claim.sync().map(|()| existing);

@@ -3,7 +3,7 @@
 use crate::error::{Context, Result};
 use crate::process::{outrider, report};
 use crate::reports::{Printed, SuperBlock};
-use outrider_core::format::features::{INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
+use outrider_core::format::features::INCOMPAT_QUOTAS;
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -15,9 +15,8 @@ use uuid::Uuid;
 /// The zeroes at each end of a blank disk. The last copy of a LUKS header begins at 4 MiB.
 const BLANK_BYTES: u64 = 8 << 20;
 
-/// Checks that the device holds this volume, with the features that the driver needs.
+/// Checks that the device holds this volume, with the feature that the driver needs.
 pub(crate) fn verify(device: &Path, uuid: Uuid) -> Result<()> {
-    const NEEDED: u64 = INCOMPAT_QUOTAS | INCOMPAT_SETTINGS;
     let wrong = |why: &str| {
         Status::failed_precondition(format!("{device:?} does not hold volume {uuid}: {why}"))
     };
@@ -25,8 +24,8 @@ pub(crate) fn verify(device: &Path, uuid: Uuid) -> Result<()> {
     if found.uuid != uuid.to_string() {
         return Err(wrong(&format!("it holds {:?}; attach the right disk", found.uuid)));
     }
-    if found.features.incompat & NEEDED != NEEDED {
-        let why = format!("volume {uuid} needs the features 0.2 and quotas; see outrider enable");
+    if found.features.incompat & INCOMPAT_QUOTAS == 0 {
+        let why = format!("volume {uuid} needs the feature quotas; see outrider enable");
         return Err(Status::failed_precondition(why));
     }
     Ok(())

@@ -45,8 +45,8 @@ pub(crate) struct Request {
     pub(crate) inodes: u64,
     /// `None` for a call on the socket.
     pub(crate) requester: Option<Requester>,
-    /// The namespace of the VolumeSnapshot, which may only share the claim. Version 0.5 does not
-    /// record it, and a sidecar may not tell it.
+    /// The namespace of the VolumeSnapshot, which may only share the claim. The jobs of version
+    /// 0.5 lack it, and a sidecar may not tell it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) namespace: Option<String>,
 }

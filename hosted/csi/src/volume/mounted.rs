@@ -1,6 +1,6 @@
 //! The root directory of a live mount of the right volume.
 
-use super::dir::{Dir, first_names};
+use super::dir::Dir;
 use super::id::{CLAIMS, EXPIRED, TOP, TRASH};
 use crate::error::{Context, Result};
 use crate::process::{outrider, report};
@@ -15,9 +15,6 @@ use uuid::Uuid;
 /// The attribute that marks the top directory as the driver's. Its value is the layout's version.
 const LAYOUT: &str = "trusted.csi.layout";
 const VERSION: u32 = 1;
-/// Marks a top directory that a driver after version 0.3 has set up. It is written before
-/// [`LAYOUT`], so a crash does not lose it.
-const AFTER_0_3: &str = "trusted.csi.after-0.3";
 
 /// The locks that hold among all nodes. `Claims` is taken last. None is held while the driver is
 /// idle, since an open file would prevent the unmount.
@@ -91,7 +88,6 @@ impl Mounted {
         if version.is_none() {
             let stat = fstat(&top).cannot(format!("examine {:?}", top.path()))?;
             if stat.st_uid == 0 && stat.st_mode & 0o077 == 0 && top.names()?.is_empty() {
-                top.set_attribute(AFTER_0_3, &true)?;
                 top.set_attribute(LAYOUT, &VERSION)?;
             }
             // Another thread may have marked and filled it meanwhile.
@@ -111,15 +107,6 @@ impl Mounted {
         let volume =
             Volume::open(self.root.path()).and_then(|it| it.ino_of(&self.root).map(|_| it));
         volume.cannot(format!("examine {:?}", self.root.path()))
-    }
-
-    /// Whether the volume has no other files, was not set up by version 0.3, and never had a claim.
-    /// Every version creates the file of [`Lock::Claims`] before its first claim.
-    pub(super) fn is_new(&self) -> Result<bool> {
-        let top = self.top()?;
-        Ok(top.attribute(AFTER_0_3)? == Some(true)
-            && !top.names()?.contains(&Lock::Claims.file_name().into())
-            && first_names(&self.root, 2).cannot("read the volume's root")?.len() == 1)
     }
 
     /// Creates what the deletion of a claim needs, since the volume may be full by then.

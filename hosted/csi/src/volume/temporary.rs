@@ -129,7 +129,7 @@ fn create(volume: &Mounted, pause: Duration) -> Result<String> {
     Ok(name)
 }
 
-/// Older nodes prevent a hold. The jobs then do without one.
+/// A hold only guards against an operator's deletion, so the jobs can do without one.
 fn hold(volume: &Mounted, name: &str, time: Duration) {
     let hold =
         outrider(&["snapshot", "hold", "--temporary", &format!("--for={}s", time.as_secs())]);

@@ -22,8 +22,6 @@ pub(crate) struct Store {
     pub(crate) requests: Vec<String>,
     /// The status with which all requests fail.
     pub(crate) failure: Option<u32>,
-    /// Whether the list of claims is forbidden.
-    pub(crate) hides_claims: bool,
     /// Whether the definitions for snapshots are missing.
     pub(crate) lacks_snapshots: bool,
     version: u64,
@@ -104,7 +102,6 @@ impl Store {
                 let events = events.chain(has_bookmarks.then_some(bookmark));
                 Ok(events.map(|it| it.to_string()).collect())
             }
-            "GET" if path == CLAIMS && self.hides_claims => Err(403),
             "GET" if number(query, "limit=") > 0 => {
                 let first = number(query, "continue=");
                 let mut page = Vec::from_iter(all.skip(first).take(2).cloned());

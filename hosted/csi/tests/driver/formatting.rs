@@ -148,7 +148,7 @@ fn existing_volume_is_used_only_by_its_uuid() {
     site.volume.format(1, &["-U", UUID]).unwrap();
     site.refuses(FORMAT, "only a blank disk");
     site.refuses(FORMAT, &format!("uuid={UUID}"));
-    site.refuses(&adopt, "needs the features");
+    site.refuses(&adopt, "needs the feature quotas");
     site.volume.succeeds(&["tune", "--quotas", "volume"]);
     // The second case is a server that was killed between mkfs and the record.
     for (options, data) in [(&*adopt, json!({})), (FORMAT, json!({ "formatting": UUID }))] {

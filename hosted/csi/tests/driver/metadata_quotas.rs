@@ -1,9 +1,9 @@
-//! The volumes on which the controller enables `metadata-quotas`.
+//! The controller's enabling of `metadata-quotas`.
 
 use crate::node::{Node, PROGRAM, in_pod};
 use crate::plugin::Plugin;
 use outrider_cluster::process::{copy_program, program, write_script};
-use rustix::fs::{XattrFlags, removexattr, setxattr};
+use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;
 
 const ADVICE: &str = "run outrider enable metadata-quotas";
@@ -19,7 +19,7 @@ fn controller_with(node: &Node, command: &str) -> Plugin {
 }
 
 #[test]
-fn attributes_count_on_a_new_volume_even_after_a_crash() {
+fn attributes_count_even_after_a_crash() {
     Node::test(|node| {
         controller_with(node, "kill -KILL $PPID").create("a").unwrap_err();
         node.controller.create("a").unwrap();
@@ -32,25 +32,17 @@ fn attributes_count_on_a_new_volume_even_after_a_crash() {
 #[test]
 fn refusal_does_not_block_claims() {
     Node::test(|node| {
-        let mut controller = controller_with(node, "echo an old node >&2; exit 1");
+        let mut controller = controller_with(node, "echo a refusal >&2; exit 1");
         controller.create("a").unwrap();
-        assert!(controller.process.expect_line(ADVICE).contains("an old node"));
+        assert!(controller.process.expect_line(ADVICE).contains("a refusal"));
     });
 }
 
 #[test]
-fn volume_with_other_files_or_of_version_0_3_gets_only_a_warning() {
-    // In the last case, version 0.3 has created a claim after a rollback.
-    for file in [None, Some("mnt/file"), Some("mnt/kubernetes/claims.lock")] {
-        Node::test(|node| {
-            node.sh("until [ -e mnt/kubernetes/removal.lock ]; do sleep 0.1; done");
-            match file {
-                Some(file) => std::fs::write(node.path(file), "").unwrap(),
-                None => removexattr(node.path("mnt/kubernetes"), "trusted.csi.after-0.3").unwrap(),
-            }
-            node.controller.create("a").unwrap();
-            node.controller.process.expect_line(ADVICE);
-            node.sh("$O enable metadata-quotas mnt | grep 'enabled metadata-quotas'");
-        });
-    }
+fn volume_with_other_files_gets_the_feature_too() {
+    Node::test(|node| {
+        std::fs::write(node.path("mnt/file"), "").unwrap();
+        node.controller.create("a").unwrap();
+        node.controller.process.expect_line("enabled metadata-quotas");
+    });
 }

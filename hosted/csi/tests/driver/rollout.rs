@@ -28,7 +28,7 @@ fn upgrade(api: &ApiServer, revision: u32, options: &str) {
 fn mount_counts_as_updated_only_if_its_successor_can_start() {
     Node::test(|node| {
         let (api, port) = (ApiServer::start(node.volume.dir()), unused_port());
-        // The controller of version 0.4 has labelled it.
+        // A controller has labelled it for an earlier generation.
         let labels = json!({ "controller-revision-hash": "1", GENERATION: "2" });
         let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
         api.apply(POD, &json!({ "metadata": { "labels": labels }, "status": status }));

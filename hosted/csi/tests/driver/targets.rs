@@ -146,19 +146,10 @@ fn read_only_target_stays_so_when_its_flags_are_cleared() {
 }
 
 #[test]
-fn read_only_target_without_a_second_mount_gives_a_warning() {
+fn stopped_plugin_removes_its_socket() {
     Node::test(|node| {
-        node.supervisor.stop();
-        // As the supervisor of version 0.3 starts it.
-        let (mount, _) = node.volume.mount("mnt");
-        let (id, target) = (node.controller.create("a").unwrap(), node.path("t"));
-        node.plugin.publish_read_only(&id, &target);
-        node.plugin.process.expect_line("set readOnly in its pod");
-        node.sh("! touch t/f");
-        node.plugin.unpublish(&id, &target).unwrap();
         node.plugin.process.stop();
         assert!(!node.plugin.socket.0.exists());
-        mount.stop();
     });
 }
 
@@ -190,7 +181,7 @@ fn static_volume_shows_no_claims_of_a_snapshot() {
             node.plugin.publish(&id(path), &target).unwrap();
             node.plugin.unpublish(&id(path), &target).unwrap();
         }
-        // Kubelet must keep its record of a target that an earlier version has published.
+        // Kubelet must keep its record of a target that exists.
         node.sh("mkdir t; mount --bind mnt/.snapshots t");
         fails(node.plugin.publish(&id(".snapshots"), &target), Code::Unavailable);
         node.plugin.unpublish(&id(".snapshots"), &target).unwrap();

@@ -46,7 +46,6 @@ const FAULTS: &[(&str, &str, Course)] = &[
     ("DriverCallsFail", "outrider_csi_calls_total{code='Internal'}", GROWS),
     ("ControllerTaskFails", "outrider_csi_task_failing{task='scrub'}", RISES),
     ("MountPodDeleted", "outrider_csi_stopping_mounts", RISES),
-    ("ReadOnlyNotEnforced", "outrider_csi_unprotected_targets", RISES),
 ];
 
 /// The alerts that take days: a series over 120 hours, and whether the alert then fires.
