@@ -36,8 +36,7 @@ pub struct Checksums {
     pub added: u64,
     /// The units that do not match their checksums.
     pub corrupt: Vec<Range<u64>>,
-    /// The pieces with protected data that were shown or verified. Only root gets them, and a mount
-    /// of version 0.4 reports none.
+    /// The pieces with protected data that were shown or verified. Only root gets them.
     pub pieces: Vec<Piece>,
 }
 

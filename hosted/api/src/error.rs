@@ -14,7 +14,7 @@ pub enum Error {
     NotOutrider,
     /// The mount runs a program that does not have the call.
     OldMount,
-    /// The volume lacks the feature `archive`, or the mount is a snapshot.
+    /// The volume lacks the feature that the call needs, or the mount is a snapshot.
     NotSupported,
     /// The caller lacks the capability, or the file is immutable or append-only.
     NotPermitted,
@@ -96,8 +96,8 @@ impl fmt::Display for Error {
             }
             Error::OldMount => "the mount runs an older program; run outrider reload",
             Error::NotSupported => {
-                "the volume lacks the feature, or the mount is a snapshot; run outrider enable \
-                 archive, and use an ordinary mount"
+                "the volume lacks the feature, or the mount is a snapshot; see outrider enable, \
+                 and use an ordinary mount"
             }
             Error::NotPermitted => {
                 "not permitted; run it as root, with all capabilities, and check lsattr"

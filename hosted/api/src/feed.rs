@@ -56,10 +56,7 @@ impl Volume {
     pub fn unstable_changes(&self, feed: Feed, first: Position) -> Result<Vec<Position>> {
         let (mut entries, mut next) = (Vec::new(), Some(first));
         while let Some(first) = next {
-            let page = match self.page(&(walk_xattr(feed, first, Position::LAST) + UNSTABLE)) {
-                Err(Error::NotOutrider) => return Err(Error::OldMount),
-                page => page?,
-            };
+            let page = self.page(&(walk_xattr(feed, first, Position::LAST) + UNSTABLE))?;
             next = page.through.next().filter(|next| !page.end && *next > first);
             entries.extend(page.entries);
         }

@@ -185,8 +185,7 @@ impl Volume {
         self.all_extents(self.fd()?, ino)
     }
 
-    /// The same for an open file. This needs no privilege, unless the mount runs version 0.4 or an
-    /// earlier one.
+    /// The same for an open file. This needs no privilege.
     pub fn extents_of(&self, file: impl AsFd) -> Result<Vec<Extent>> {
         self.all_extents(file.as_fd(), self.ino_of(&file)?)
     }

@@ -9,36 +9,27 @@ use crate::volume::Volume;
 use outrider_core::client::op::query::{Link, NameRecord};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
-use rustix::fs::{Dir, OFlags};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use zerocopy::FromBytes;
 
 impl Volume {
     /// The directory and the name of each link of an inode. The root and a deleted inode have none.
-    /// A mount of version 0.2 serves this by [`links`](Self::links).
     pub fn names(&self, ino: Ino) -> Result<Vec<(Ino, OsString)>> {
         self.first_names(ino, usize::MAX)
     }
 
     /// The first `max` of those, for an inode that a user may have given any number of names.
     pub fn first_names(&self, ino: Ino, max: usize) -> Result<Vec<(Ino, OsString)>> {
-        match self.entries(Link::FIRST, max, |from| Call::Names { ino, from }, |dir| dir) {
-            Err(Error::OldMount) => {
-                Ok(self.links(ino)?.into_iter().take(max).map(|it| (it.dir, it.name)).collect())
-            }
-            result => Ok(result?.into_iter().map(|(dir, name, _)| (dir, name)).collect()),
-        }
+        let entries =
+            self.entries(Link::FIRST, max, |from| Call::Names { ino, from }, |dir| dir)?;
+        Ok(entries.into_iter().map(|(dir, name, _)| (dir, name)).collect())
     }
 
-    /// The inode, the name and the type of each entry of a directory, without `.` and `..`. A mount
-    /// of version 0.2 serves this by [`open_inode`](Self::open_inode).
+    /// The inode, the name and the type of each entry of a directory, without `.` and `..`.
     pub fn children(&self, dir: Ino) -> Result<Vec<(Ino, OsString, FileKind)>> {
         let first = Link { dir, pos: 0 };
-        match self.entries(first, usize::MAX, |from| Call::Children { from }, |_| dir) {
-            Err(Error::OldMount) => self.read_dir(dir),
-            result => result,
-        }
+        self.entries(first, usize::MAX, |from| Call::Children { from }, |_| dir)
     }
 
     /// Fetches up to `max` entries of a listing. `dir_of` gives an entry's directory, from its
@@ -67,20 +58,6 @@ impl Volume {
             }
         }
         entries.truncate(max);
-        Ok(entries)
-    }
-
-    fn read_dir(&self, dir: Ino) -> Result<Vec<(Ino, OsString, FileKind)>> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME;
-        let mut entries = Vec::new();
-        for entry in Dir::new(self.open_inode(dir, flags)?)? {
-            let entry = entry?;
-            let name = OsStr::from_bytes(entry.file_name().to_bytes());
-            if name != "." && name != ".." {
-                let kind = FileKind::of_mode(entry.file_type().as_raw_mode());
-                entries.push((Ino(entry.ino()), name.to_owned(), kind.ok_or(Error::Malformed)?));
-            }
-        }
         Ok(entries)
     }
 }

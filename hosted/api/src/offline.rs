@@ -36,10 +36,8 @@ impl Volume {
     /// The same, also for data that snapshots hold. Its space returns only with their deletion, so
     /// an agent that keeps a watermark must count [`bytes_held`](Self::bytes_held) as free.
     pub fn release_held(&self, ino: Ino, range: ByteRange, version: u64) -> Result<u64> {
-        match self.part(self.fd()?, 0, |token| Ok(emit_release_held(ino, range, version, token))) {
-            Err(crate::Error::OldMount) => self.release(ino, range, version),
-            result => number(&result?.1),
-        }
+        let emit = |token| Ok(emit_release_held(ino, range, version, token));
+        number(&self.part(self.fd()?, 0, emit)?.1)
     }
 
     /// A new file without a name, to be filled and passed to [`stage`](Self::stage). No quota

@@ -83,9 +83,7 @@ impl Volume {
             if !stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
                 continue;
             }
-            let names = [format!("{UNCHECKED_XATTR_PREFIX}{PID_XATTR}"), PID_XATTR.to_owned()];
-            let pid = xattr::try_value(root, &names[0]);
-            return match pid.or_else(|_| xattr::try_value(root, &names[1])) {
+            return match xattr::try_value(root, &format!("{UNCHECKED_XATTR_PREFIX}{PID_XATTR}")) {
                 Ok(_) => {
                     let device = (stat.stx_dev_major, stat.stx_dev_minor);
                     Ok(Volume { root: root.to_owned(), device, fd: OnceLock::new() })
@@ -105,10 +103,7 @@ impl Volume {
 
     /// The volume's identity. Only root may read it.
     pub fn identity(&self) -> Result<Identity> {
-        let bytes = xattr::value(&self.root, IDENTITY_XATTR).map_err(|error| match error {
-            Error::NotOutrider => Error::OldMount,
-            error => error,
-        })?;
+        let bytes = xattr::value(&self.root, IDENTITY_XATTR)?;
         let (record, _) = IdentityRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
         let IdentityRecord { uuid, fsid, features, key_hash } = record;
         let [has_archive, has_quotas, has_metadata_quotas, is_closed] =
@@ -130,20 +125,14 @@ impl Volume {
     /// The volume's size and free space, whatever quota limits the mount point has.
     pub fn space(&self) -> Result<Space> {
         // This updates the figures, but shows those of the project if the mount point is in one.
-        let found = rustix::fs::statvfs(&self.root)?;
+        rustix::fs::statvfs(&self.root)?;
         let parse = |value: &[u8]| -> Option<(u64, u64)> {
             let (all, free) = str::from_utf8(value).ok()?.split_once(' ')?;
             all.parse().ok().zip(free.parse().ok())
         };
         let name = format!("{UNCHECKED_XATTR_PREFIX}{SPACE_XATTR}");
-        let ((all, free), unit) = match xattr::try_value(&self.root, &name) {
-            Ok(value) => (parse(&value).ok_or(Error::Malformed)?, BLOCK_BYTES as u64),
-            // The mount is of an older version.
-            Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::ACCESS) => {
-                ((found.f_blocks, found.f_bavail), found.f_frsize)
-            }
-            Err(errno) => return Err(errno.into()),
-        };
+        let (all, free) = parse(&xattr::try_value(&self.root, &name)?).ok_or(Error::Malformed)?;
+        let unit = BLOCK_BYTES as u64;
         Ok(Space { bytes: all.saturating_mul(unit), bytes_free: free.saturating_mul(unit) })
     }
 
@@ -169,21 +158,17 @@ impl Volume {
 
     /// Reports that an archive agent cannot do its work, so that `outrider status` shows it on all
     /// hosts. The volume is degraded for ten minutes after each call. The message is cut after 96
-    /// bytes. Returns false if the mount is of version 0.5 or older. Needs root.
-    pub fn report_archiver_fault(&self, message: &str) -> Result<bool> {
+    /// bytes. Needs root.
+    pub fn report_archiver_fault(&self, message: &str) -> Result<()> {
         let (name, flags) = (xattr::ARCHIVER_FAULT_XATTR, rustix::fs::XattrFlags::empty());
-        match rustix::fs::setxattr(&self.root, name, message.as_bytes(), flags) {
-            Ok(()) => Ok(true),
-            Err(Errno::OPNOTSUPP) => Ok(false),
-            Err(errno) => Err(errno.into()),
-        }
+        Ok(rustix::fs::setxattr(&self.root, name, message.as_bytes(), flags)?)
     }
 
-    /// Reads an attribute with a number of blocks, which not every mount has.
+    /// Reads an attribute with a number of blocks, which a volume has only with its feature.
     fn optional_bytes(&self, name: &str) -> Result<Option<u64>> {
         let name = format!("{UNCHECKED_XATTR_PREFIX}{name}");
         let value = match xattr::try_value(&self.root, &name) {
-            Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::ACCESS) => return Ok(None),
+            Err(Errno::NODATA) => return Ok(None),
             value => value?,
         };
         let blocks = str::from_utf8(&value).ok().and_then(|text| text.parse::<u64>().ok());

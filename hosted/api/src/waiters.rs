@@ -54,22 +54,14 @@ impl Volume {
     /// at once.
     ///
     /// It can return early with nothing new, as after a reload or a change of leader. Like other
-    /// calls it waits while the mount has no leader. If the mount or the leader is of version 0.2,
-    /// only the timeout ends it. A signal ends it with EINTR, unless the mount is of that version.
+    /// calls it waits while the mount has no leader. A signal ends it with EINTR.
     pub fn await_waiters(
         &self,
         cursor: &mut WaiterCursor,
         timeout: Duration,
     ) -> Result<Vec<Waiter>> {
         let timeout_ms = timeout.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX);
-        let seen = match self.call(&Call::AwaitWaiters { seen: cursor.0, timeout_ms }) {
-            Err(Error::OldMount) if cursor.0 == 0 => 1,
-            Err(Error::OldMount) => {
-                std::thread::sleep(timeout);
-                cursor.0
-            }
-            result => number(&result?)?,
-        };
+        let seen = number(&self.call(&Call::AwaitWaiters { seen: cursor.0, timeout_ms })?)?;
         let waiters = self.waiters()?;
         *cursor = WaiterCursor(seen);
         Ok(waiters)

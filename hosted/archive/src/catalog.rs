@@ -37,7 +37,7 @@ pub(crate) struct Header {
     pub(crate) volume: Option<String>,
     #[serde(default)]
     pub(crate) fsid: Option<String>,
-    /// The time since the last stored catalog, by a monotonic clock. Older agents leave it out.
+    /// The time since the last stored catalog, by a monotonic clock. Early catalogs lack it.
     #[serde(default)]
     pub(crate) elapsed_ms: Option<u64>,
 }

@@ -213,7 +213,7 @@ impl Session<'_> {
         }
     }
 
-    /// The timeouts serve to try again, and are all that wakes it under a leader of version 0.2.
+    /// The timeouts serve to try again.
     fn find_waiters(&self, stager: &Stager) {
         let (daemon, mut busy_until) = (self.daemon, Instant::now());
         self.every(Duration::ZERO, || {

@@ -176,7 +176,7 @@ impl Ledger {
 
     /// Returns the parent of a catalog, if that is missing.
     fn note_gap(&mut self, header: &Header, before: Horizon) -> Option<Serial> {
-        // Version 0.2 has pruned without a horizon.
+        // Catalogs of format 1 were pruned without a horizon.
         let is_pruned = |parent: &Serial| {
             *parent < before.oldest || header.outrider_catalog == 1 && *parent < self.stored[0]
         };

@@ -193,11 +193,8 @@ impl Volume for Mounted {
 
     fn changed_after(&self, after: Position) -> Result<Vec<Ino>> {
         let after = api::Position { seq: api::Seq(after.0), ino: api::Ino(after.1) };
-        match self.api.unstable_changes(api::Feed::Meta, after.next().unwrap_or(after)) {
-            // A sweep finds those inodes too.
-            Err(api::Error::OldMount) => Ok(Vec::new()),
-            entries => Ok(entries.call("read a feed")?.iter().map(|at| at.ino.0).collect()),
-        }
+        let entries = self.api.unstable_changes(api::Feed::Meta, after.next().unwrap_or(after));
+        Ok(entries.call("read a feed")?.iter().map(|at| at.ino.0).collect())
     }
 
     fn stat(&self, ino: Ino) -> Result<Stat> {

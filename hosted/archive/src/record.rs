@@ -52,7 +52,7 @@ pub(crate) struct Record {
     pub(crate) list: bool,
     /// The hash of that list, or of the only window.
     pub(crate) blake3: Hash,
-    /// The rights to the file when it was copied. Version 0.2 did not record that.
+    /// The rights to the file when it was copied. The records of version 0.2 lack them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) access: Option<Access>,
 }

@@ -45,7 +45,7 @@ pub(crate) struct State {
     pub(crate) archive: Option<String>,
     /// The last committed catalog, its time and its base.
     pub(crate) head: Option<Serial>,
-    /// Version 0.2 requires the old name. So it refuses this state, and leaves the lock to others.
+    /// A state that version 0.2 has stored has this under the alias.
     #[serde(rename = "head_time_ms", alias = "head_ms")]
     pub(crate) head_ms: u64,
     pub(crate) base: Option<Serial>,

@@ -18,12 +18,11 @@ use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
 use outrider_hosted::mount::exports::Call;
 use outrider_hosted::sys::control::reload::Requester;
-use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
+use outrider_hosted::sys::mountinfo::marker::FoundMarker;
 use outrider_hosted::sys::mountinfo::{
     ForeignProcess, MountEntry, containing_mount, foreign_users, mounts, mounts_of, resolve,
     status_xattr_name,
 };
-use outrider_hosted::sys::procfs::is_own_namespace;
 use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -44,7 +43,7 @@ const POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// Consecutive polls that must find other users before they are reported. A service or container
 /// that is starting has a copy of every mount for a moment.
 const POLLS: u32 = 5;
-/// How long a forced unmount waits for a daemon without a marker to tell its pid.
+/// How long a forced unmount waits for a daemon without a marker to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Unmount options.
@@ -223,17 +222,10 @@ enum Daemon {
 
 impl Daemon {
     fn find(mount: &MountEntry, options: &Options) -> Result<Daemon, Failure> {
-        let marker = FoundMarker::find(mount);
-        let at = mount.path.clone();
-        let ask = move || match options.force {
-            true => with_timeout(ASK_TIMEOUT, move || ask_pid(&at)).unwrap_or(Err(Errno::TIMEDOUT)),
-            false => ask_pid(&at),
+        let Some(marker) = FoundMarker::find(mount) else {
+            return Ok(if is_disconnected(mount, options) { Daemon::Dead } else { Daemon::Hidden });
         };
-        let pid = match marker.as_ref().map_or_else(ask, |it| Ok(it.pid)) {
-            Ok(pid) => pid,
-            Err(Errno::NOTCONN | Errno::CONNABORTED) => return Ok(Daemon::Dead),
-            Err(_) => return Ok(Daemon::Hidden),
-        };
+        let pid = marker.pid;
         let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(pidfd) => Some(pidfd),
             Err(Errno::SRCH) => None,
@@ -243,20 +235,19 @@ impl Daemon {
         };
         Ok(match pidfd.zip(ExitReport::of(pid)) {
             Some((pidfd, word)) => Daemon::Running(Process { pid, pidfd, word, marker }),
-            None if marker.is_some() => Daemon::Dead,
-            None => Daemon::Hidden,
+            None => Daemon::Dead,
         })
     }
 }
 
-/// Asks a daemon whose marker was not found for its pid: earlier versions have no marker. The
-/// answer counts in the daemon's pid namespace, so it may name another process here.
-fn ask_pid(at: &Path) -> Result<Pid, Errno> {
-    let mut text = [0; 16];
-    let len = rustix::fs::getxattr(at, status_xattr_name(at, PID_XATTR), &mut text)?;
-    let pid = std::str::from_utf8(&text[..len]).ok().and_then(|text| text.parse().ok());
-    let pid = pid.and_then(Pid::from_raw).filter(|pid| is_own_namespace() && !has_marker(*pid));
-    pid.ok_or(Errno::SRCH)
+/// Whether the kernel has lost its connection to a daemon that cannot be seen from here.
+fn is_disconnected(mount: &MountEntry, options: &Options) -> bool {
+    let at = mount.path.clone();
+    let ask = move || {
+        let answer = rustix::fs::getxattr(&at, status_xattr_name(&at, PID_XATTR), &mut [0u8; 16]);
+        matches!(answer, Err(Errno::NOTCONN | Errno::CONNABORTED))
+    };
+    if options.force { with_timeout(ASK_TIMEOUT, ask).unwrap_or(false) } else { ask() }
 }
 
 /// A running daemon. It is opened before the unmount, after which its pid may be reused.
@@ -264,7 +255,7 @@ struct Process {
     pid: Pid,
     pidfd: OwnedFd,
     word: ExitReport,
-    marker: Option<FoundMarker>,
+    marker: FoundMarker,
 }
 
 impl Process {
@@ -275,11 +266,7 @@ impl Process {
             match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL)) {
                 Ok(0) if is_aborted => {}
                 Ok(0) => {
-                    let is_mounted = match &self.marker {
-                        Some(marker) => marker.is_present(),
-                        None => !foreign_users(&mount.device).is_empty(),
-                    };
-                    polls = if is_mounted { polls + 1 } else { 0 };
+                    polls = if self.marker.is_present() { polls + 1 } else { 0 };
                     if polls == POLLS {
                         return Err(still_mounted(&mount.path, &foreign_users(&mount.device)));
                     }

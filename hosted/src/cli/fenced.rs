@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! * The command succeeds only once the release of the client's loans is durable.
-//! * Only `--discard-journal` sends a request without the client's nonce. So no leader, of any
-//!   version, discards a journal otherwise.
+//! * Only `--discard-journal` sends a request without the client's nonce. So no leader discards
+//!   a journal otherwise.
 
 use crate::admin::connection::{self, Target};
 use crate::failure::Failure;
@@ -70,8 +70,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let read = || recorded_nonce(&volume, id);
     let nonce = (1..READ_ATTEMPTS).find_map(|_| read().ok()).map_or_else(read, Ok)?;
     let mut answer = nonce.map_or(Ok(Err(ErrorCode::NotFound)), |nonce| send(Some(nonce)));
-    // A leader of version 0.3 does not answer while the journal is unreadable.
-    if options.discard_journal && matches!(answer, Ok(Err(ErrorCode::Io)) | Err(_)) {
+    if options.discard_journal && matches!(answer, Ok(Err(ErrorCode::Io))) {
         log::warn(&format!(
             "discarding any part of the journal of client {id} that the leader cannot read, with \
              the changes that were synced there"

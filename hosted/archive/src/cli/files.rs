@@ -56,10 +56,7 @@ impl Failure {
     fn of(path: &Path, error: api::Error) -> Failure {
         let reason = match error {
             api::Error::NotPermitted => "not permitted; run it as the file's owner or as root",
-            api::Error::NotSupported => {
-                "the volume has no archive, or its mount is older; ask root to run outrider \
-                 enable archive, or outrider reload"
-            }
+            api::Error::NotSupported => "it is in a snapshot or on another file system",
             api::Error::Stale => "it was replaced meanwhile; try again",
             api::Error::Offline => "the mount does not wait for offline data; use another",
             api::Error::Os(Errno::IO) => {
@@ -166,13 +163,7 @@ pub(super) fn unpin(selection: &Selection) -> Result<u8> {
     let bar = progress(FILES_BAR).with_message("unpinning");
     bar.set_length(nodes.len() as u64);
     for node in bar.wrap_iter(nodes.iter()) {
-        let unpin = |file| {
-            if !node.is_dir {
-                room::withdraw_count(&file)?;
-            }
-            owner::remove(file, PIN)
-        };
-        if let Err(error) = node.open().and_then(unpin) {
+        if let Err(error) = node.open().and_then(|file| owner::remove(file, PIN)) {
             outcome.failed.push(Failure::of(&node.shown, error));
         }
     }
@@ -196,7 +187,7 @@ struct Listed {
     /// `online`, `partial` or `offline`.
     state: &'static str,
     offline_bytes: u64,
-    /// Both are `None` for another user's file, and on a mount of version 0.2.
+    /// Both are `None` for another user's file, and where the mount does not support the calls.
     copied: Option<bool>,
     pinned: Option<bool>,
 }

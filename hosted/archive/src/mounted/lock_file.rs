@@ -152,7 +152,7 @@ impl LockFile {
         self.flock(FlockOperation::Unlock).map(|_| !is_free)
     }
 
-    /// `None` if only the lock can tell, as with an agent of version 0.2.
+    /// `None` if only the lock can tell, because a full volume had no room for [`HOLDER`].
     fn is_holder_alive(&self, api: &api::Volume) -> Result<Option<bool>> {
         let value = api.getxattr(self.ino, HOLDER).call("read the lock's holder")?;
         let Some(ino) = value.and_then(|value| serde_json::from_slice(&value).ok()) else {

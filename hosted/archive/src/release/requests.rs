@@ -4,7 +4,7 @@
 //! released the file, or has put its reason into [`RELEASE_ANSWER`].
 //!
 //! Users cannot search for their pins. So a request on a pinned file whose answer is present but
-//! empty asks for their size. An earlier agent refuses that like any release of a pinned file.
+//! empty asks for their size.
 //!
 //! # Invariants
 //!

@@ -10,7 +10,6 @@ use indicatif::HumanBytes;
 use outrider_api::owner::{self, RELEASE_ANSWER, RELEASE_REQUEST};
 use outrider_api::{self as api, Errno};
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// Files that the agent keeps for this long after their stage are worth their recall.
@@ -108,26 +107,17 @@ fn await_count(node: &Node, deadline: Instant) -> api::Result<Result<u64, &'stat
         if !answer.is_empty() {
             let text = String::from_utf8_lossy(&answer);
             let bytes = text.strip_prefix(PINNED_BYTES).and_then(|it| it.parse().ok());
-            return Ok(bytes.ok_or("the agent cannot do that; it may be of an older version"));
+            return Ok(bytes.ok_or("another command has replaced the request"));
         }
         if !may_answer || Instant::now() >= deadline {
-            return withdraw_count(&file).map(|()| Err("no agent has done that in time"));
+            return Ok(Err("no agent has done that in time"));
         }
         if !is_asked {
-            // Another command has reset the answer, or has withdrawn the request.
+            // Another command has reset the answer.
             ask_for_count(node)?;
         }
         std::thread::sleep(COUNT_PAUSE);
     }
-}
-
-/// Removes an unanswered request for a count, which an older agent would take for a release.
-pub(super) fn withdraw_count(file: &OwnedFd) -> api::Result<()> {
-    if owner::get(file, RELEASE_ANSWER)?.is_some_and(|answer| answer.is_empty()) {
-        owner::remove(file, RELEASE_REQUEST)?;
-        owner::remove(file, RELEASE_ANSWER)?;
-    }
-    Ok(())
 }
 
 /// `None` if no agent has published any, or the mount does not show the lock file to this user.
