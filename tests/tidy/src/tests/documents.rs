@@ -298,8 +298,6 @@ fn no_link_is_dead_and_no_file_is_missing() {
 #[test]
 fn site_has_every_page_and_every_target_of_a_link() {
     const CONTENTS: &str = "docs/SUMMARY.md";
-    // Released messages name the last two, which only lead to other pages.
-    const UNLISTED: [&str; 3] = [CONTENTS, "docs/operating.md", "docs/upgrade.md"];
 
     let contents = read(CONTENTS);
     let listed: BTreeSet<String> =
@@ -307,7 +305,7 @@ fn site_has_every_page_and_every_target_of_a_link() {
     let files = files();
     let pages = files.iter().filter(|file| file.starts_with("docs/") && file.ends_with(".md"));
 
-    for page in pages.filter(|page| !UNLISTED.contains(&page.as_str())) {
+    for page in pages.filter(|page| page.as_str() != CONTENTS) {
         assert!(listed.contains(page), "{CONTENTS} lacks {page}");
 
         let text = prose(&read(page));
