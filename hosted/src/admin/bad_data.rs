@@ -21,8 +21,8 @@ use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::snapshots::SnapshotState;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::ClientRequest;
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::clock::Polling;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -76,6 +76,15 @@ pub(crate) fn collect(all: &mut BadRanges, ino: Ino, extents: &[Extent], found: 
 /// Whether an heir is the entry's own file, with the blocks in the same place.
 fn is_listed_by(entry: &BadRange, Heir { range, .. }: &Heir) -> bool {
     entry.ino == range.ino && entry.is_mapped_by(range.first, range.blkno, range.blocks.into())
+}
+
+/// Why a listed file may be bad although it has passed its verification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// It still has doubtful blocks, which mounts withhold.
+    Withheld,
+    /// A corrupt range has lost its checksum, so its repair cannot be verified.
+    LostChecksum,
 }
 
 /// The list of a device, as it was when it was opened.
@@ -199,9 +208,6 @@ impl BadData {
             return Ok(());
         }
         let sent = with_leader(&self.volume.device, &self.volume.super_block, |connection| {
-            if !connection.knows(Kind::RecordBadData) {
-                return Err("the leader's version keeps none; upgrade the servers".to_owned());
-            }
             requests.iter().try_for_each(|request| {
                 send_report(connection, request, |_| Some(()))?.map_err(|error| match error {
                     ErrorCode::Busy => "the volume is frozen or busy; try again later".to_owned(),
@@ -215,9 +221,13 @@ impl BadData {
         })
     }
 
-    /// Verifies a listed file. That includes its listed ranges that have no checksums. Returns
-    /// whether a range is doubtful or has lost its checksum, so that its repair cannot be verified.
-    pub(crate) fn verify(&self, files: &Files, ino: Ino, found: &mut Found) -> Result<bool, Error> {
+    /// Verifies a listed file. That includes its listed ranges that have no checksums.
+    pub(crate) fn verify(
+        &self,
+        files: &Files,
+        ino: Ino,
+        found: &mut Found,
+    ) -> Result<Option<Doubt>, Error> {
         // The blocks of a deleted file are freed a little later.
         if files.volume.stat(ino)?.nlink == 0 {
             return Err(Error::Stale);
@@ -225,7 +235,7 @@ impl BadData {
 
         files.verify(ino, found)?;
         if !found.is_sound() {
-            return Ok(false);
+            return Ok(None);
         }
         let (entries, extents) = (&self.entries[&ino], files.volume.extents(ino)?);
         let state = files.volume.checksums(ino, 0..0, ChecksumAction::Show)?;
@@ -238,7 +248,7 @@ impl BadData {
             mapped.partition(|range| range.fault == Fault::Doubtful);
         let (corrupt, mut to_read): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|range| range.fault == Fault::Corrupt);
-        // Version 0.4 turns a file's checksums off by itself, which repairs nothing.
+        // Checksums that are off without an operator's exclusion were dropped, not repaired.
         if !state.is_on && !state.is_excluded {
             found.corrupt.extend(corrupt.iter().map(bytes));
         }
@@ -253,6 +263,10 @@ impl BadData {
         }
         let is_unprotected = |range| files.is_protected(ino, bytes(range)) != Ok(true);
         let has_lost_checksum = !state.is_excluded && corrupt.iter().any(is_unprotected);
-        Ok(found.is_sound() && (has_lost_checksum || !doubtful.is_empty()))
+        Ok(match found.is_sound() {
+            true if !doubtful.is_empty() => Some(Doubt::Withheld),
+            true if has_lost_checksum => Some(Doubt::LostChecksum),
+            _ => None,
+        })
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn of_unserved(path: &Path) -> Result<BadRanges, Failure> {
             path.display()
         )));
     }
-    if !entries.all().is_empty() {
+    if replica.bad_files.is_none_or(|files| !files.is_empty()) {
         log::warn(&format!(
             "some files have bad or doubtful data, which gives EIO without -o noverify; {status} \
              names them",

@@ -107,7 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let is_shared = extent.mapping.is_shared(self.cx.horizon);
         mutant!(SharedOverwritten if usage == DataUse::Overwrite => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
-        if is_shared {
+        if self.replaces_withheld(ino, &bytes)? || is_shared {
             return self.redirect((ino, extent), bytes, usage);
         }
 

@@ -2,7 +2,7 @@
 //!
 //! Linux allows a directory only one parent. So each view has numbers of its own for all inodes.
 
-use super::Snapshot;
+use super::{Era, Snapshot};
 use crate::format::Ino;
 use crate::format::btree::TreeRoot;
 
@@ -45,6 +45,7 @@ pub struct View {
     pub manifest: TreeRoot,
     /// The snapshot is private.
     pub is_private: bool,
+    era: Era,
     dir: Ino,
     first: u64,
     inos: u64,
@@ -61,6 +62,12 @@ impl View {
     #[must_use]
     pub fn shown(&self, ino: Ino) -> Option<Ino> {
         (ino.0 < self.inos).then(|| Ino(self.first + ino.0))
+    }
+
+    /// Whether both show the same snapshot.
+    #[must_use]
+    pub fn is_of_same_snapshot(&self, other: &View) -> bool {
+        self.era == other.era
     }
 
     /// The live number of one of its inodes.
@@ -100,6 +107,7 @@ impl Snapshot {
             dir: *self.spec.views().get(usize::try_from(index).ok()?)?,
             manifest: self.manifest,
             is_private: self.spec.is_private,
+            era: self.era,
             first: self.first_ino.0 + index * self.view_inos,
             inos: self.view_inos,
         })

@@ -5,6 +5,7 @@
 //! * A file's error ends the pass only if it applies to the whole mount.
 //! * As text, a problem is printed when it is found, so an interrupted pass loses none.
 
+use crate::admin::bad_data::Doubt;
 use crate::admin::bad_data::{self, BadData};
 use crate::admin::check::ERRORS;
 use crate::admin::checksums::{Files, Found};
@@ -158,7 +159,13 @@ impl Pass {
         for ino in &inos {
             let mut found = Found::default();
             let result = list.verify(files, *ino, &mut found);
-            if result == Ok(true) {
+            if result == Ok(Some(Doubt::Withheld)) {
+                self.reported.insert(*ino);
+                log::warn(&format!(
+                    "inode {} has doubtful data; restore the file, or run outrider bad-data accept",
+                    ino.0
+                ));
+            } else if result == Ok(Some(Doubt::LostChecksum)) {
                 let outcome = match unverifiable {
                     Unverifiable::Leaves => "it is taken to be restored",
                     Unverifiable::Stays => {
