@@ -44,4 +44,5 @@ pub mod store;
 mod tests;
 pub mod trace;
 pub mod tune;
+pub mod upgrade;
 pub mod word_sum;

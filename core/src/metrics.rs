@@ -37,8 +37,8 @@ pub struct ClientCounts {
 
 impl ClientCounts {
     /// Counts the clients of a leader with this health.
-    pub fn of(clients: impl Iterator<Item = ClientStatusRecord>, health: Option<Health>) -> Self {
-        let courtesy_ms = health.map_or(0, |it| it.limit_ms.saturating_sub(it.recovery_ms));
+    pub fn of(clients: impl Iterator<Item = ClientStatusRecord>, health: &Health) -> Self {
+        let courtesy_ms = health.limit_ms.saturating_sub(health.recovery_ms);
         let mut counts = ClientCounts::default();
         for client in clients {
             *match (client.is_evicted(), client.is_connected()) {
@@ -63,8 +63,8 @@ pub struct SnapshotSummary {
 }
 
 impl SnapshotSummary {
-    /// Summarizes the snapshots. A replica that the volume does not remember, because a program of
-    /// version 0.5 serves it, is as old as its oldest snapshot.
+    /// Summarizes the snapshots. A replica whose progress the volume has not stored yet is as old
+    /// as its oldest snapshot.
     #[must_use]
     pub fn new(all: &[Snapshot], stored: Option<&StoredHealth>) -> SnapshotSummary {
         let mut summary = SnapshotSummary { count: 0, newest_s: 0, replicas: Vec::new() };
@@ -112,10 +112,10 @@ pub struct LeaderMetrics {
     pub clients: ClientCounts,
     /// The age of the oldest waiting lock request.
     pub lock_wait_ms: u32,
-    /// `None` if the leader's version does not report it.
-    pub health: Option<Health>,
-    /// `None` if the leader's version keeps no list of bad blocks.
-    pub bad_blocks: Option<BadBlockSummary>,
+    /// The leader's report of its health.
+    pub health: Health,
+    /// Its list of bad blocks.
+    pub bad_blocks: BadBlockSummary,
     /// `None` if the leader cannot list them.
     pub snapshots: Option<SnapshotSummary>,
     /// `None` if the leader keeps none, or cannot read them.
@@ -137,15 +137,14 @@ impl LeaderMetrics {
                 (state("cut_off"), Count(clients.evicted)),
             ],
         );
-        if let Some(bad) = &self.bad_blocks {
-            add(
-                &m::BAD_BLOCKS,
-                &[
-                    (state("lost"), Count(bad.lost.get().into())),
-                    (state("recoverable"), Count(bad.recoverable.get().into())),
-                ],
-            );
-        }
+        let bad = &self.bad_blocks;
+        add(
+            &m::BAD_BLOCKS,
+            &[
+                (state("lost"), Count(bad.lost.get().into())),
+                (state("recoverable"), Count(bad.recoverable.get().into())),
+            ],
+        );
         if let Some(snapshots) = self.snapshots.as_ref().filter(|it| !it.replicas.is_empty()) {
             let replicas = snapshots.replicas.iter();
             let samples = replicas.map(|it| (Some(("replica", it.0.as_str())), Count(it.1)));
@@ -169,17 +168,15 @@ impl LeaderMetrics {
         one(&m::DATA_WAITERS, Count(status.data_waiters.into()));
         one(&m::LONGEST_DATA_WAIT_SECONDS, Millis(status.data_wait_ms.into()));
         one(&m::LONGEST_LOCK_WAIT_SECONDS, Millis(self.lock_wait_ms.into()));
-        if let Some(health) = &self.health {
-            one(&m::COURTESY_MOUNTS, Count(clients.courtesy));
-            one(&m::EVICTIONS_TOTAL, Count(health.evictions));
-            one(&m::LEADER_LINK_DOWN, Count(health.is_link_down.into()));
-            one(&m::FROZEN, Count((health.frozen_ms > 0).into()));
-        }
+        one(&m::COURTESY_MOUNTS, Count(clients.courtesy));
+        one(&m::EVICTIONS_TOTAL, Count(self.health.evictions));
+        one(&m::LEADER_LINK_DOWN, Count(self.health.is_link_down.into()));
+        one(&m::FROZEN, Count((self.health.frozen_ms > 0).into()));
         if let Some(snapshots) = &self.snapshots {
             one(&m::SNAPSHOTS, Count(snapshots.count));
             one(&m::SNAPSHOT_TIMESTAMP_SECONDS, Count(snapshots.newest_s));
         }
-        let Some(bad) = &self.bad_blocks else { return };
+        let bad = &self.bad_blocks;
         one(&m::BAD_BLOCKS_FOUND_TOTAL, Count(bad.found.get()));
         one(&m::BAD_BLOCKS_HEALED_TOTAL, Count(bad.healed.get()));
         if bad.scrub_finished_ms.get() > 0 {

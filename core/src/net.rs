@@ -83,10 +83,9 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_BLOCKS, FEATURE_ENCRYPTION, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE,
-    FEATURE_ONE_DEVICE, FEATURE_OVERWRITES,
+    FEATURE_BLOCKS, FEATURE_ENCRYPTION, FEATURE_LARGE_LOCK_TABLES, FEATURES_REQUIRED,
 };
-use crate::format::wire::{ErrorCode, Kind, Malformed, PROTOCOL_VERSION};
+use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
 use core::time::Duration;
 
@@ -138,13 +137,8 @@ impl Cluster {
             key,
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
-            features: Kind::all_features()
-                | FEATURE_ONE_DEVICE
-                | FEATURE_ENCRYPTION
-                | FEATURE_OVERWRITES
-                | FEATURE_LARGE_LOCK_TABLES
-                | FEATURE_LOAN_PURPOSE,
-            features_required: 0,
+            features: FEATURES_REQUIRED | FEATURE_ENCRYPTION | FEATURE_LARGE_LOCK_TABLES,
+            features_required: FEATURES_REQUIRED,
             server: Incarnation([0; 16]),
         }
     }
@@ -243,6 +237,16 @@ pub enum End {
     ProbeAnswered,
     /// The owner closed it.
     Dropped,
+}
+
+impl End {
+    /// Whether a client's greeting has ended because the server lacks a part of the protocol. A
+    /// server's own requirements are refused only with a proof.
+    #[must_use]
+    pub fn is_server_too_old(self) -> bool {
+        let error = ErrorCode::BadFeature;
+        self == End::Refusing(error) || self == End::Refused { error, proven: false }
+    }
 }
 
 /// A protocol violation.

@@ -73,6 +73,7 @@ use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::address::Address;
 use crate::format::bad_block::BadBlock;
+use crate::format::features::{INCOMPAT_ACLS, INCOMPAT_SETTINGS};
 use crate::format::incident::Incident;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::PAYLOAD_BYTES_MAX;
@@ -211,8 +212,11 @@ impl<'m> Server<'m> {
         if !volume.is_writable() {
             return Err(StartError::ReadOnly);
         }
-        let given = config.address.filter(|_| volume.has_settings());
-        let address = given.or(volume.voter(config.slot.number()).map(Address::from));
+        // The other required features may be in the root, which only a leader reads.
+        if !volume.has_feature(INCOMPAT_SETTINGS) || !volume.has_feature(INCOMPAT_ACLS) {
+            return Err(StartError::Unconverted);
+        }
+        let address = config.address.or(volume.voter(config.slot.number()).map(Address::from));
         let address = address.ok_or(StartError::Voter(quorum::ConfigError::NotAVoter))?;
         let voter = quorum::Config {
             volume: volume.volume(),
@@ -231,10 +235,10 @@ impl<'m> Server<'m> {
             true => cluster.features,
             false => cluster.features & !FEATURE_LARGE_LOCK_TABLES,
         };
-        let sessions = ServerSessionsConfig {
-            cluster: Cluster { server: config.identity.incarnation, features, ..cluster },
-            timing: config.net,
-        };
+        // An old program is refused only after it has proved who it is: see `refuse_old_program`.
+        let server = config.identity.incarnation;
+        let cluster = Cluster { server, features, features_required: 0, ..cluster };
+        let sessions = ServerSessionsConfig { cluster, timing: config.net };
         let job = RequestId { index: 0, generation: 0 };
 
         let mut voter = Voter::new(voter, config.identity, blocks).map_err(StartError::Voter)?;
@@ -520,7 +524,7 @@ impl<'m> Server<'m> {
             self.preempts.step(now, voter, clients);
             clients.send_limits_notices(commits);
             let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
-            next |= locks.step_cluster_locks(now, &forwarder, volume, commits, clients, log);
+            next |= locks.step_cluster_locks(now, &forwarder, commits, clients, log);
             next |= locks.step_file_locks(clients);
         }
         // Moves the answers into the send buffers.
@@ -581,7 +585,6 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
-        self.follow_voter();
         self.log.report_voter(self.config.slot, &self.voter);
         self.trace_election(now);
         self.step_notices(now);

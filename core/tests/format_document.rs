@@ -229,12 +229,7 @@ fn kinds() -> Vec<String> {
             "| {kind:?} | {number} | {sender} | {window} | {term} | {request} | {reply} |"
         ));
         let entry = format!("{kind:?} = {number},");
-        let mut description = doc_comment(&source, &entry);
-        let line = source.lines().find(|line| line.trim().starts_with(&entry)).expect("declared");
-        if let Some((_, rest)) = line.split_once(".requires(") {
-            let (feature, _) = rest.split_once(')').expect("a feature follows");
-            description += &format!("\n* Requires `{feature}`.");
-        }
+        let description = doc_comment(&source, &entry);
         for Structure { name, .. } in kind.records().into_iter().flatten() {
             assert!(description.contains(&format!("`{name}`")), "{kind:?} does not mention {name}");
         }

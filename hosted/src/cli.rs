@@ -57,17 +57,16 @@ mod watchdog;
 use crate::admin::check::OPERATIONAL_ERROR;
 use crate::admin::connection::{device_of_directory, diagnose_mount};
 use crate::failure::Failure;
-use crate::volume::features;
 use crate::volume::reservation::{unless_reserved, while_registered};
 use clap::{ArgMatches, Parser, Subcommand};
-use outrider_core::format::super_block::INCOMPAT_KNOWN;
+use outrider_core::format::features::FEATURES;
 use outrider_hosted::sys::waiting::Waiting;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
 /// The text of `--version`.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let features = features::names(INCOMPAT_KNOWN).join(", ");
+    let features = Vec::from_iter(FEATURES.iter().map(|feature| feature.name)).join(", ");
     format!("{}\nvolume features: {features}", env!("CARGO_PKG_VERSION"))
 });
 
@@ -150,8 +149,7 @@ pub(crate) enum Command {
     SearchXattrs(tags::SearchOptions),
     ReadXattrIndex(tags::IndexOptions),
     ReadXattrTotals(tags::TotalsOptions),
-    // A running daemon of version 0.1 may start this program under the alias.
-    #[command(hide = true, alias = "witness")]
+    #[command(hide = true)]
     Watchdog(watchdog::Options),
     #[command(hide = true)]
     SyncPage(sync_page::Options),

@@ -181,9 +181,7 @@ pub struct Context<'a, 'm> {
     pub volume: Statfs,
     /// The size against which extents are checked. It includes a growth in progress.
     pub volume_blocks: u64,
-    /// The volume has the feature `archive`, as far as the mount has heard.
-    pub has_archive: bool,
-    /// Likewise for the feature `metadata-quotas`.
+    /// The volume has the feature `metadata-quotas`, as far as the mount has heard.
     pub has_metadata_quotas: bool,
     /// Likewise for `checksums`. A file's own state applies even before that.
     pub has_checksums: bool,
@@ -197,8 +195,6 @@ pub struct Context<'a, 'm> {
     pub horizon: Era,
     /// How checksums are treated.
     pub checksum_policy: ChecksumPolicy,
-    /// Contended files get locks of their own.
-    pub has_inode_locks: bool,
     /// The changes that are durable before their reply.
     pub sync_policy: SyncPolicy,
 }
@@ -296,8 +292,6 @@ pub struct Orphan {
 /// The file system of a mount.
 pub struct Fs<'m> {
     secret: NameSecret,
-    /// The volume has the ACL feature, which also enables inode flags and unwritten block counts.
-    acls: bool,
     table: Table<'m>,
     evidence: Evidence<'m>,
     last_transfers: LastTransfers,
@@ -325,19 +319,17 @@ pub struct Fs<'m> {
 }
 
 impl<'m> Fs<'m> {
-    /// Allocates the tables from the arena. `secret` is the volume's name hash key, and `acls`
-    /// specifies whether the volume has the ACL feature. `locks` is the size of the lock table.
+    /// Allocates the tables from the arena. `secret` is the volume's name hash key, and `locks` is
+    /// the size of the lock table.
     pub fn carve(
         arena: &mut Arena<'m>,
         limits: &Limits,
         locks: u32,
         secret: NameSecret,
-        acls: bool,
     ) -> Result<Fs<'m>, ArenaFull> {
         let (table, changes) = (Table::carve(arena, limits)?, Changes::carve(arena)?);
         Ok(Fs {
             secret,
-            acls,
             table,
             evidence: Evidence::carve(arena)?,
             last_transfers: LastTransfers::default(),
@@ -372,7 +364,7 @@ impl<'m> Fs<'m> {
         }
 
         let Request { caller, now, op, buffer } = request;
-        let may_narrow = cx.has_inode_locks && task.purpose == Purpose::Request;
+        let may_narrow = task.purpose == Purpose::Request;
         task.narrows = locking::written_file(op).filter(|_| may_narrow);
         let (buffer, fills) = (buffer.as_mut(), FILLS_PER_ATTEMPT);
         let mut attempt = OpAttempt { fs: self, cx, task, caller, now: *now, buffer, fills };

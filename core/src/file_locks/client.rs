@@ -107,8 +107,6 @@ impl Limits {
 /// The file lock tables of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tables {
-    /// It does not support file locks.
-    None,
     /// [`server::Limits::SMALL`](super::server::Limits::SMALL).
     Small,
     /// [`server::Limits::LARGE`](super::server::Limits::LARGE).
@@ -212,8 +210,6 @@ const RETURNING: RangeInclusive<DelegationKey> =
 enum Leader {
     /// No leader has accepted the client yet.
     None,
-    /// The leader does not support file locks, so the client manages them for its own host only.
-    Unsupported,
     /// The leader may have no room for the client's locks, so none have been reported.
     TooSmall,
     /// The client is reporting its locks.
@@ -317,14 +313,6 @@ impl<'m> FileLockClient<'m> {
     fn unlock(&mut self, lock: &FileLock) {
         let unlocked = self.held.unlock(lock);
         assert!(unlocked.is_ok(), "admission leaves room for a split");
-        self.wake_local_waiters(lock.file);
-    }
-
-    /// Under a leader without file locks, blocked requests are retried after each change to a file.
-    fn wake_local_waiters(&mut self, file: File) {
-        if self.leader == Leader::Unsupported {
-            self.reconsider(file);
-        }
     }
 
     /// Makes the next step reconsider the unsent requests for a file.
@@ -500,10 +488,10 @@ impl<'m> FileLockClient<'m> {
 
     /// Starts a session with a new leader.
     pub fn handle_leader(&mut self, tables: Tables) {
-        (self.leader, self.shares) = match tables {
-            Tables::None => (Leader::Unsupported, self.limits.small),
-            Tables::Small => (Leader::Reporting, self.limits.small),
-            Tables::Large => (Leader::Reporting, self.limits.large),
+        self.leader = Leader::Reporting;
+        self.shares = match tables {
+            Tables::Small => self.limits.small,
+            Tables::Large => self.limits.large,
         };
         self.is_leader_full = false;
         let mut from = 0;
@@ -610,12 +598,11 @@ impl<'m> FileLockClient<'m> {
         self.requests.next_retry().and_then(|(_, due)| due)
     }
 
-    /// Resolves the requests for delegated files, or all requests under a leader without file
-    /// locks. Call it only under a valid lease.
+    /// Resolves the requests for delegated files. Call it only under a valid lease.
     pub fn step(&mut self) {
         while let Some(slot) = self.requests.oldest_new() {
             let Request { want, lock, .. } = self.requests[slot];
-            let is_local = self.leader == Leader::Unsupported || self.is_delegated(lock.file);
+            let is_local = self.is_delegated(lock.file);
             let outcome = match if is_local { self.decide(slot) } else { None } {
                 None if self.leader == Leader::TooSmall && want == LockCommand::Unlock => {
                     Some(Outcome::Done)
@@ -650,7 +637,6 @@ impl<'m> FileLockClient<'m> {
                 Outcome::Refused
             }
             (LockCommand::Try | LockCommand::Wait, None) => {
-                self.wake_local_waiters(lock.file);
                 self.held.lock(&lock, user).map_or(Outcome::NoLocks, |()| Outcome::Done)
             }
             (LockCommand::Wait, Some(_)) if is_leader_full => {
@@ -661,7 +647,7 @@ impl<'m> FileLockClient<'m> {
                 if self.is_conversion(&lock) {
                     self.unlock(&lock);
                 }
-                if !matches!(self.leader, Leader::Unsupported | Leader::TooSmall) {
+                if self.leader != Leader::TooSmall {
                     self.begin_return(lock.file);
                 }
                 return None;

@@ -41,7 +41,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The minimum of every leader, including older versions.
+    /// The minimum of every leader.
     pub const SMALL: Limits = Limits { locks: 4096, waits: 1024, files: 4096 };
 
     /// For a leader with enough memory: room for 16 clients at their limits. `files` must not

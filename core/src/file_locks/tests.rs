@@ -79,11 +79,6 @@ struct World {
     /// The granted locks, by client, owner, file and byte.
     has: BTreeMap<(ClientId, u64, File, u64), Kind>,
     ids: u64,
-    /// Some leaders do not support file locks. Grants then exclude at most programs on the same
-    /// host.
-    has_old_leaders: bool,
-    /// The current leader is one of those.
-    is_old: bool,
 }
 
 /// The first half of the owners use flock, each on one file.
@@ -96,7 +91,7 @@ fn file_of(owner: u64, rng: &mut Rng) -> File {
 }
 
 impl World {
-    fn new(seed: u64, has_old_leaders: bool) -> World {
+    fn new(seed: u64) -> World {
         let mount = |id| Mount {
             id: ClientId(id),
             locks: new_client(&CLIENT),
@@ -111,16 +106,7 @@ impl World {
         leader.recovered();
         let mounts = (1..=MOUNTS as u64).map(mount).collect();
         let (rng, has) = (Rng::new(seed), BTreeMap::new());
-        World {
-            rng,
-            now: Instant::default(),
-            leader,
-            mounts,
-            has,
-            ids: 0,
-            has_old_leaders,
-            is_old: false,
-        }
+        World { rng, now: Instant::default(), leader, mounts, has, ids: 0 }
     }
 
     fn forget(&mut self, client: ClientId, owner: u64, lock: &FileLock) {
@@ -200,7 +186,6 @@ impl World {
 
     /// Starts a new leader, with no client connected yet.
     fn replace_leader(&mut self) {
-        self.is_old = self.has_old_leaders && !self.is_old;
         self.leader.reset();
         for mount in &mut self.mounts {
             (mount.is_up, mount.owes_report) = (false, true);
@@ -214,7 +199,7 @@ impl World {
         let mount = &mut self.mounts[at];
         if !mount.is_up {
             (mount.is_up, mount.has_batch) = (true, false);
-            mount.locks.handle_leader(if self.is_old { Tables::None } else { Tables::Small });
+            mount.locks.handle_leader(Tables::Small);
         }
     }
 
@@ -275,12 +260,7 @@ impl World {
             for ((of, by, file, byte), kind) in &self.has {
                 let excludes = *kind == Kind::Exclusive || lock.kind == Kind::Exclusive;
                 let other = (*of, *by) != (client, owner);
-                if other
-                    && !self.has_old_leaders
-                    && *file == lock.file
-                    && bytes.contains(byte)
-                    && excludes
-                {
+                if other && *file == lock.file && bytes.contains(byte) && excludes {
                     let held = format!("{by} on {of:?} has {file:?}, {byte}");
                     return Err(format!("{owner} on {client:?} got {lock:?}, and {held}"));
                 }
@@ -298,10 +278,7 @@ impl World {
             for request in &request {
                 let answer = self.leader.handle(mount.id, request);
                 let is_lost = |reply: &Message<LeaderOp>| reply.what == LeaderOp::Refused;
-                if request.what == ClientOp::Held
-                    && answer.is_ok_and(|reply| is_lost(&reply))
-                    && !self.has_old_leaders
-                {
+                if request.what == ClientOp::Held && answer.is_ok_and(|reply| is_lost(&reply)) {
                     return Err(format!("{request:?} conflicts with another report"));
                 }
                 reply.push(answer.map_err(|_| format!("{request:?} is a violation"))?);
@@ -393,9 +370,6 @@ impl World {
 
     /// Exits each program as soon as it is idle; all must get there.
     fn drain(&mut self) -> Result<(), String> {
-        if self.is_old {
-            self.replace_leader();
-        }
         for _ in 0..400 {
             self.now = self.now.plus(FLOCK_RETRY_DELAY);
             for at in 0..MOUNTS {
@@ -422,8 +396,8 @@ impl World {
     }
 }
 
-fn run(seed: u64, has_old_leaders: bool) -> Result<(), String> {
-    let mut world = World::new(seed, has_old_leaders);
+fn run(seed: u64) -> Result<(), String> {
+    let mut world = World::new(seed);
     for _ in 0..600 {
         world.step()?;
     }
@@ -433,16 +407,7 @@ fn run(seed: u64, has_old_leaders: bool) -> Result<(), String> {
 #[test]
 fn grants_never_conflict_and_all_waits_end() {
     for seed in 0..1000 {
-        if let Err(what) = run(seed, false) {
-            panic!("seed {seed}: {what}");
-        }
-    }
-}
-
-#[test]
-fn all_waits_end_with_leaders_that_lack_file_locks() {
-    for seed in 0..1000 {
-        if let Err(what) = run(seed, true) {
+        if let Err(what) = run(seed) {
             panic!("seed {seed}: {what}");
         }
     }
@@ -451,7 +416,7 @@ fn all_waits_end_with_leaders_that_lack_file_locks() {
 /// Whether a non-blocking flock succeeds against a holder on another host. With `holder_ended` the
 /// holder has exited, but its client learns that slightly later.
 fn has_flock_after(holder_ended: bool) -> bool {
-    let mut world = World::new(0, false);
+    let mut world = World::new(0);
     let file = file_of(0, &mut world.rng);
     let lock = FileLock { file, kind: Kind::Exclusive, handle: 10, ..FileLock::NONE };
     for at in [0, 1] {
@@ -477,7 +442,7 @@ fn flock_retry_waits_for_release_in_flight() {
 /// Whether one of two readers gets the lock if both upgrade without blocking, the second on the
 /// client at this index.
 fn one_reader_upgrades(second_at: usize) -> bool {
-    let mut world = World::new(0, false);
+    let mut world = World::new(0);
     let file = file_of(0, &mut world.rng);
     for kind in [Kind::Shared, Kind::Exclusive] {
         for (id, at) in [(0, 0), (1, second_at)] {
@@ -510,7 +475,7 @@ fn byte(at: u64, handle: u64) -> FileLock {
 /// A world in which each of the first `mounts` clients has locked the byte at its index, through
 /// open file 10.
 fn locked_by(mounts: usize) -> World {
-    let mut world = World::new(0, false);
+    let mut world = World::new(0);
     for at in 0..mounts {
         world.try_lock(at, byte(at as u64, 10));
         world.settle();
@@ -602,7 +567,7 @@ fn file_lock_mutants_caught() {
         Mutant::CloseAwaitsLostLeader,
     ] {
         activate(Some(mutant));
-        let is_caught = (0..200).any(|seed| run(seed, false).is_err())
+        let is_caught = (0..200).any(|seed| run(seed).is_err())
             || !has_flock_after(true)
             || !one_reader_upgrades(1)
             || !close_awaits_leader()

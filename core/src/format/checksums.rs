@@ -24,7 +24,8 @@ use zerocopy::little_endian::U32;
 pub const ITEM_UNITS: u64 = CHECKSUM_ITEM_UNITS;
 /// The value of a unit that has no checksum. Data with this sum stays unprotected.
 pub const NO_CHECKSUM: u32 = u32::MAX;
-/// The bound of [`ChecksumState::removals`], at which version 0.4 turns a file's checksums off.
+/// The bound of [`ChecksumState::removals`]. A stored file that has reached it may have its
+/// checksums off without an operator's exclusion.
 pub const REMOVALS_MAX: u8 = 8;
 /// The count stops here in later versions, and the file's new data then gets no checksums.
 pub const REMOVALS_OFTEN: u8 = REMOVALS_MAX - 1;

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //!
+//! * A volume is served only with all of [`INCOMPAT_REQUIRED`], so no live code asks for those.
 //! * A feature is never disabled.
 //! * A program that does not know a feature of a volume neither reads nor writes that volume.
 
@@ -26,7 +27,7 @@ pub const INCOMPAT_DECLARATIONS: u64 = 1 << 8;
 /// attributes can have tags.
 pub const INCOMPAT_ARCHIVE: u64 = 1 << 9;
 /// Incompatible feature: a contended file gets a cluster lock of its own, and grants of its group
-/// exclude it. It takes effect only with [`INCOMPAT_DECLARATIONS`].
+/// exclude it.
 pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 /// Incompatible feature: the leader serves only encrypted connections. It changes nothing on the
 /// device.
@@ -40,13 +41,24 @@ pub const INCOMPAT_CHECKSUMS: u64 = 1 << 16;
 /// Incompatible feature: extended attributes and hard links are charged as space. It takes effect
 /// only with [`INCOMPAT_QUOTAS`].
 pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
-/// Incompatible feature: holds, which keep snapshots from being deleted. It takes effect only with
-/// [`INCOMPAT_SNAPSHOTS`].
+/// Incompatible feature: holds, which keep snapshots from being deleted. It comes with
+/// [`INCOMPAT_SNAPSHOTS`], and a volume that has those without it gets it at its first hold.
 pub const INCOMPAT_SNAPSHOT_HOLDS: u64 = 1 << 19;
 
+/// The features without which a volume is not served. Adding them changes only the super block.
+pub const INCOMPAT_REQUIRED: u64 = INCOMPAT_ACLS
+    | INCOMPAT_JOURNALS
+    | INCOMPAT_SETTINGS
+    | INCOMPAT_DECLARATIONS
+    | INCOMPAT_ARCHIVE
+    | INCOMPAT_INODE_LOCKS;
+/// What to say of a volume that lacks some of them, between its name and the command.
+pub const CONVERSION_ADVICE: &str = "lacks features that this version requires; unmount it \
+                                     everywhere, stop its servers, and convert it with";
+
 /// Not a feature, but a mark in the same field of the super block: after a repair, any file may
-/// show the data of another. Mounts serve only the administrator, and older programs refuse the
-/// volume. It is set and cleared offline, and is never in the [settings](super::settings).
+/// show the data of another. Mounts serve only the administrator.
+/// It is set and cleared offline, and is never in the [settings](super::settings).
 pub const INCOMPAT_CLOSED: u64 = 1 << 12;
 /// Another such mark: the device is a [replica](super::replica), and no volume. It is not among the
 /// known bits, so a program refuses the device unless it asks for a replica.
@@ -65,18 +77,11 @@ pub struct Feature {
     pub is_default: bool,
 }
 
-/// The supported features, by ascending bit.
+/// The features that a volume may have or lack, by ascending bit.
 pub const FEATURES: &[Feature] = &[
-    // The kernel learns of access control lists only when it mounts.
-    Feature { bit: INCOMPAT_ACLS, name: "acls", is_online: false, is_default: true },
-    Feature { bit: INCOMPAT_JOURNALS, name: "journals", is_online: true, is_default: true },
-    Feature { bit: INCOMPAT_SETTINGS, name: "settings", is_online: true, is_default: true },
     // Every tree node must be rewritten.
     Feature { bit: INCOMPAT_REDUNDANCY, name: "redundancy", is_online: false, is_default: true },
     Feature { bit: INCOMPAT_QUOTAS, name: "quotas", is_online: true, is_default: false },
-    Feature { bit: INCOMPAT_DECLARATIONS, name: "declarations", is_online: true, is_default: true },
-    Feature { bit: INCOMPAT_ARCHIVE, name: "archive", is_online: true, is_default: true },
-    Feature { bit: INCOMPAT_INODE_LOCKS, name: "inode-locks", is_online: true, is_default: true },
     // Connections are encrypted without it too. It only keeps out the nodes that do not encrypt.
     Feature {
         bit: INCOMPAT_WIRE_ENCRYPTION,
@@ -93,20 +98,29 @@ pub const FEATURES: &[Feature] = &[
         is_online: true,
         is_default: false,
     },
-    Feature {
-        bit: INCOMPAT_SNAPSHOT_HOLDS,
-        name: "snapshot-holds",
-        is_online: true,
-        is_default: false,
-    },
+];
+
+/// The names of the other bits, which leave nothing to choose.
+pub const IMPLIED: &[(u64, &str)] = &[
+    (INCOMPAT_ACLS, "acls"),
+    (INCOMPAT_JOURNALS, "journals"),
+    (INCOMPAT_SETTINGS, "settings"),
+    (INCOMPAT_DECLARATIONS, "declarations"),
+    (INCOMPAT_ARCHIVE, "archive"),
+    (INCOMPAT_INODE_LOCKS, "inode-locks"),
+    (INCOMPAT_SNAPSHOT_HOLDS, "snapshot-holds"),
 ];
 
 /// The supported features. A volume with any other cannot be used.
-pub const INCOMPAT_KNOWN: u64 = mask(false, false);
+pub const INCOMPAT_KNOWN: u64 = INCOMPAT_REQUIRED | INCOMPAT_SNAPSHOT_HOLDS | mask(false, false);
 /// The features that can be enabled while a volume is in use.
-pub const INCOMPAT_ONLINE: u64 = mask(true, false);
+pub const INCOMPAT_ONLINE: u64 = INCOMPAT_SNAPSHOT_HOLDS | mask(true, false);
+/// The features that the settings of a root can add to those of the super block. A volume that got
+/// the required ones in use has them there.
+pub const INCOMPAT_IN_ROOT: u64 =
+    INCOMPAT_ONLINE | INCOMPAT_REQUIRED & !(INCOMPAT_ACLS | INCOMPAT_SETTINGS);
 /// The features of a new volume.
-pub const INCOMPAT_DEFAULT: u64 = mask(false, true);
+pub const INCOMPAT_DEFAULT: u64 = INCOMPAT_REQUIRED | mask(false, true);
 
 const fn mask(only_online: bool, only_default: bool) -> u64 {
     let (mut mask, mut index) = (0, 0);

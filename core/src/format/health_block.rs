@@ -2,7 +2,7 @@
 //!
 //! It has the [incidents](super::incident), the metadata blocks that are lost, and the volume's
 //! replicas. It has [two copies for each slot](super::slot_copies). They have the `magic` of the
-//! admin block, so a repair of version 0.5 keeps them.
+//! admin block.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::incident::{Incident, IncidentKind, IncidentList, padded, unpadded};

@@ -5,8 +5,8 @@
 //! report it, other file systems' mkfs programs ask before overwriting it, and no tool mistakes it
 //! for a file system. A volume without the marker is equally valid.
 //!
-//! A BIOS runs any sector that has the MBR signature, so the marker begins with [`BOOT_CODE`]. Up
-//! to version 0.3 it had zeros there. Those versions take the two bytes for flipped bits.
+//! A BIOS runs any sector that has the MBR signature, so the marker begins with [`BOOT_CODE`]. A
+//! volume that was made before version 0.4 has zeros there.
 
 use super::Block;
 

@@ -47,7 +47,7 @@ pub const LEAVING: u8 = 1;
 pub const VACANT: u8 = 2;
 
 /// In [`QuorumBlock::features_known`]: a preempt of its host's key may be used to fence the writer.
-/// It is no feature. Older programs reject unknown flags and reserved bytes, but ignore this bit.
+/// It is no feature.
 pub const PREEMPTIBLE: u64 = 1 << 63;
 const _: () = assert!(INCOMPAT_KNOWN & PREEMPTIBLE == 0);
 

@@ -8,8 +8,7 @@
 //! * A record's number and the meaning of its fields never change.
 //! * A later release may add records, and add fields at the end of a record. A missing field reads
 //!   as 0, so 0 means what the earlier release did.
-//! * A record with an unknown number, or an unknown field that is not 0, is refused. So a release
-//!   takes over from a later one only if no state would be lost.
+//! * A record with an unknown number, or an unknown field that is not 0, is refused.
 
 use super::Ino;
 use super::extent::Extent;
@@ -104,7 +103,7 @@ reload_records! {
         /// An inode with speculative preallocation.
         14 => Preallocated { ino: Ino }
         /// The number of the last file lock request, and the leader's tables of file locks.
-        15 => FileLocks { number: u64, is_unsupported: bool, is_large: bool }
+        15 => FileLocks { number: u64, reserved: u64, is_large: bool }
         /// A held file lock: inode, family, owner, kind, first and last byte, pid and handle.
         16 => FileLock { lock: [u64; 8], user: u32, is_unreported: bool }
         /// A delegation.
@@ -121,11 +120,10 @@ reload_records! {
         20 => Declarations { is_recorded: bool }
         /// Declared files.
         21 => Declared { files: FileRange }
-        /// Files of the set, and of the older set, are retained under grants after these epochs.
         /// `has_pages` is set if the kernel has pages of a retained file.
-        22 => Retention { epochs: [u64; 2], has_pages: bool }
-        /// Retained files. Only version 0.2 has an older set.
-        23 => Retained { files: FileRange, is_older: bool }
+        22 => Retention { reserved: [u64; 2], has_pages: bool }
+        /// Retained files.
+        23 => Retained { files: FileRange }
         /// Such files under one lock. They are not retained if it has been held since the epoch.
         24 => RetainedExempt { files: FileRange, epoch: u64 }
         /// A write error may concern a file that has no [`Inode`](Self::Inode) record. It follows

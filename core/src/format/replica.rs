@@ -118,8 +118,8 @@ record! {
         is_final: u8,
         /// 1 if the operator has agreed that a rebase discards snapshots.
         may_discard: u8,
-        /// The lower half of `seq` if an `AnnexRecord` follows the snapshots. Version 0.5 drops
-        /// that, and raises only `seq`.
+        /// The lower half of `seq` if an `AnnexRecord` follows the snapshots. A state that was
+        /// stored without one may have an earlier value here.
         annex_seq: U32,
         /// Zero.
         reserved: [u8; 2],

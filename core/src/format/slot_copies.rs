@@ -1,7 +1,7 @@
 //! State that the leader stores in fixed blocks, outside its commits.
 //!
-//! Such state needs neither free space nor a feature of the volume, because older programs never
-//! read its addresses. The [admin block](super::admin_block) and the
+//! Such state needs neither free space nor a feature of the volume, because its addresses are
+//! fixed. The [admin block](super::admin_block) and the
 //! [health block](super::health_block) are stored in this way.
 //!
 //! # Invariants

@@ -8,8 +8,7 @@
 //! * It is the only block whose checksum is not seeded, because it stores the seed.
 //! * All fields are in the first 512 bytes and the rest is zero, so a write torn at a sector
 //!   boundary leaves either the old or the new version.
-//! * What changes while the volume is in use is in the root's [settings](super::settings). The only
-//!   exception is the feature that allows them: see [`Super::with_settings_enabled`].
+//! * What changes while the volume is in use is in the root's [settings](super::settings).
 //! * The spare of a volume that has grown is a copy like any other: it has the former size.
 //! * [`Unverified`] bytes become a [`Super`] only through [`verify`](Unverified::verify), which
 //!   checks every field.
@@ -17,8 +16,8 @@
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::features::{
-    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_METADATA_QUOTAS,
-    INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_REPLICA, INCOMPAT_SETTINGS,
+    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_IN_ROOT, INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
+    INCOMPAT_REPLICA, INCOMPAT_REQUIRED, INCOMPAT_SETTINGS,
 };
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
@@ -36,18 +35,12 @@ use outrider_hal::Endpoint;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
-pub use super::features::{
-    INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_DECLARATIONS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN,
-    INCOMPAT_REDUNDANCY,
-};
+pub use super::features::{INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_REDUNDANCY};
 
 /// The signature that follows the header of every Outrider super block, for tools that identify
 /// volumes. It is 64 KiB + 32 bytes into the device.
 pub const SIGNATURE: [u8; 16] = *b"Outrider volume\n";
 
-/// The number of generations that enabling the settings in use adds. An offline change adds one, so
-/// a running voter can tell the two apart.
-pub const ONLINE_GENERATIONS: u64 = 1_000_000;
 /// The supported read-only-compatible features. A volume with any other can only be read.
 pub const RO_COMPAT_KNOWN: u64 = 0;
 
@@ -496,16 +489,6 @@ impl Super {
         Super::of(&SuperBlock { incompat, ..self.0 })
     }
 
-    /// The successor of this super block that is written while the volume is in use: it has the
-    /// feature `settings`, a later generation and the same cluster key.
-    #[must_use]
-    pub fn with_settings_enabled(&self) -> Super {
-        let mut fields = self.0;
-        fields.incompat = (fields.incompat.get() | INCOMPAT_SETTINGS).into();
-        fields.header.seq = self.generation().saturating_add(ONLINE_GENERATIONS).into();
-        Super::of(&fields)
-    }
-
     /// This super block with the settings of a root or a quorum block, instead of any that it had.
     /// Unknown features are ignored: see [`check_settings`](Self::check_settings).
     #[must_use]
@@ -515,7 +498,7 @@ impl Super {
         let settings = Settings {
             generation: own.generation,
             blocks: own.blocks.max(stored.blocks),
-            features: own.features | stored.features & INCOMPAT_ONLINE & !INCOMPAT_SETTINGS,
+            features: own.features | stored.features & INCOMPAT_IN_ROOT,
             voters: if stored.generation < own.generation { own.voters } else { stored.voters },
             switches: if stored.generation < own.generation {
                 own.switches
@@ -661,12 +644,6 @@ impl Super {
         self.0.voters.get(usize::from(slot))?.endpoint()
     }
 
-    /// Whether files have access control lists.
-    #[must_use]
-    pub fn has_acls(&self) -> bool {
-        self.has_feature(INCOMPAT_ACLS)
-    }
-
     /// Whether the volume has [`INCOMPAT_QUOTAS`].
     #[must_use]
     pub fn has_quotas(&self) -> bool {
@@ -703,28 +680,17 @@ impl Super {
         self.has_feature(super::features::INCOMPAT_CHECKSUMS)
     }
 
-    /// Whether mounts have journals.
+    /// Whether the volume can hold journals.
     #[must_use]
     pub fn has_journals(&self) -> bool {
         self.has_feature(INCOMPAT_JOURNALS)
     }
 
-    /// Whether the volume has [`INCOMPAT_DECLARATIONS`].
+    /// Whether the volume lacks some of [`INCOMPAT_REQUIRED`]. It can then be read, checked and
+    /// repaired, but not served.
     #[must_use]
-    pub fn has_declarations(&self) -> bool {
-        self.has_feature(INCOMPAT_DECLARATIONS)
-    }
-
-    /// Whether the volume has [`INCOMPAT_ARCHIVE`].
-    #[must_use]
-    pub fn has_archive(&self) -> bool {
-        self.has_feature(INCOMPAT_ARCHIVE)
-    }
-
-    /// Whether contended files get cluster locks of their own.
-    #[must_use]
-    pub fn has_inode_locks(&self) -> bool {
-        self.has_feature(INCOMPAT_INODE_LOCKS) && self.has_declarations()
+    pub fn needs_conversion(&self) -> bool {
+        INCOMPAT_REQUIRED & !self.1.features != 0
     }
 
     /// Whether the volume may be written by this code.

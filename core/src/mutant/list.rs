@@ -74,8 +74,6 @@ with_paged_read_mutants! {
     OfflineReadShort,
     /// A root is written although the blocks it refers to have not been flushed.
     RootBeforeFlush,
-    /// A root gets settings although the super block lacks the feature.
-    FieldsBeforeBit,
     /// A root with an unknown feature is taken for torn.
     UnknownRootIsTorn,
     /// A volume grows although a node's device is too small.
@@ -399,6 +397,8 @@ with_paged_read_mutants! {
     FailedRangeIgnored,
     /// A mount returns data that a replica has found bad or doubtful.
     WithheldDataRead,
+    /// A leader goes on serving although a mounted client is too old to join it.
+    OldMountEvicted,
     /// A second host uses a disk through a layer that keeps state.
     SecondHostOnLayer,
     /// A lock is released while the zeros of a failed request are still in write-behind.
@@ -570,8 +570,6 @@ with_paged_read_mutants! {
     SpareTrustedAlone,
     /// A voter rewrites a super block of a later generation with its own.
     NewerSuperRewritten,
-    /// A heal writes a super block from before `enable settings` with the generation after it.
-    OldSuperResealed,
     /// A client connects to the leader named on its device without seeing it write there.
     LeaderNotSeen,
     /// A serverless mount does not detect that its volume is in use.

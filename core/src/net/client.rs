@@ -28,13 +28,8 @@ use super::{Cluster, End, ProtocolViolation, Timing};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::quorum::Incarnation;
 use crate::format::wire::blocks::PackedBlocks;
-use crate::format::wire::greeting::{
-    FEATURE_ENCRYPTION, FEATURE_LOAN_PURPOSE, FEATURE_OVERWRITES, Greeting, Machine, RANDOM_BYTES,
-    Role,
-};
-use crate::format::wire::message::{
-    Client, ClientAnswer, ClientRequest, LoanPurpose, Outcome, Server,
-};
+use crate::format::wire::greeting::{FEATURE_ENCRYPTION, Greeting, Machine, RANDOM_BYTES, Role};
+use crate::format::wire::message::{Client, ClientAnswer, ClientRequest, Outcome, Server};
 use crate::format::wire::{Kind, Part};
 use crate::format::{ClientId, Term};
 use crate::mutant;
@@ -477,14 +472,6 @@ impl<'m> ClientSession<'m> {
         }
         if renewed {
             self.session.renew();
-        }
-        if !self.has_features(FEATURE_LOAN_PURPOSE | FEATURE_OVERWRITES) {
-            // The request may have been encoded for an earlier leader that had both.
-            let clear = match self.has_features(FEATURE_LOAN_PURPOSE) {
-                true => LoanPurpose::clear_overwrite,
-                false => LoanPurpose::clear,
-            };
-            self.session.edit_requests(Kind::Loan, clear);
         }
         if renewed && admission.received != 0 {
             return Err(ProtocolViolation::Resume.into());

@@ -6,11 +6,10 @@
 //! transcript includes the offered and the negotiated features, so no third party can turn
 //! encryption off. The keys or checksum seeds for later records are derived from it too.
 //!
-//! If both sides support it, the transcript also includes the server's incarnation. The server uses
-//! its own, and the client uses the one it read from the server's quorum block. If the client reads
-//! a different device than the server writes, neither side accepts the other's proof. A
-//! reachability probe omits the incarnation, because it may go to a voter whose block the client
-//! has not read.
+//! The transcript also includes the server's incarnation. The server uses its own, and the client
+//! uses the one it read from the server's quorum block. If the client reads a different device than
+//! the server writes, neither side accepts the other's proof. A reachability probe omits the
+//! incarnation, because it may go to a voter whose block the client has not read.
 //!
 //! ```text
 //!   Initiator: hello -> Hello    on_challenge -> Proof     on_welcome -> Admitted
@@ -28,8 +27,8 @@ use super::record::Protection;
 use super::{Cluster, End};
 use crate::format::Term;
 use crate::format::wire::greeting::{
-    Admission, Challenge, FEATURE_ENCRYPTION, FEATURE_ONE_DEVICE, Greeting, Hello, MAC_BYTES,
-    Proof, RANDOM_BYTES, Role, Welcome,
+    Admission, Challenge, FEATURE_ENCRYPTION, Greeting, Hello, MAC_BYTES, Proof, RANDOM_BYTES,
+    Role, Welcome,
 };
 use crate::format::wire::{ErrorCode, Party};
 use crate::mutant;
@@ -111,7 +110,7 @@ impl Initiator {
         }
         self.features = features;
         self.transcript.add(body);
-        self.transcript.add_server(cluster, self.role, features);
+        self.transcript.add_server(cluster, self.role);
         let proof = Proof::new(self.transcript.mac(cluster, Label::Proof, &[]));
         self.transcript.add(proof.as_bytes());
         Ok(proof)
@@ -159,7 +158,7 @@ impl Responder {
         let challenge = Challenge { version, features: agreed, random, ..offer };
         let mut transcript = Transcript::begin(hello);
         transcript.add(challenge.as_bytes());
-        transcript.add_server(cluster, greeting.role, features);
+        transcript.add_server(cluster, greeting.role);
         Ok((challenge, Ok(Responder { transcript, greeting, features })))
     }
 
@@ -254,14 +253,13 @@ impl Transcript {
 
     /// Adds the server's incarnation, except for reachability probes, whose sender need not know
     /// it.
-    fn add_server(&mut self, cluster: &Cluster, role: Role, features: u64) {
+    fn add_server(&mut self, cluster: &Cluster, role: Role) {
         let knows = match role {
             Role::Mount | Role::Admin => true,
             Role::ReachProbe => false,
         };
-        let covers = features & FEATURE_ONE_DEVICE != 0;
-        mutant!(AnyServer => let covers = false);
-        if knows && covers {
+        mutant!(AnyServer => let knows = false);
+        if knows {
             self.add(&cluster.server.0);
         }
     }

@@ -21,9 +21,7 @@ use super::{Cluster, End, Timing};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::Term;
 use crate::format::wire::RecordHeader;
-use crate::format::wire::greeting::{
-    FEATURE_ONE_DEVICE, GREETING_BYTES_MAX, Greeting, Machine, RANDOM_BYTES, Role,
-};
+use crate::format::wire::greeting::{GREETING_BYTES_MAX, Greeting, Machine, RANDOM_BYTES, Role};
 use outrider_hal::{Instant, StreamId};
 
 /// Size of the largest greeting record.
@@ -135,8 +133,8 @@ impl<'m> ReachProbe<'m> {
         }
     }
 
-    /// Returns the voter's term if it answered the last probe as the leader and supports
-    /// `FEATURE_ONE_DEVICE`, which makes it rewrite its quorum block before it answers.
+    /// Returns the voter's term if it answered the last probe as the leader. It has then rewritten
+    /// its quorum block before it answered.
     #[must_use]
     pub fn leader_term(&self) -> Option<Term> {
         self.leader_term
@@ -221,9 +219,8 @@ impl<'m> ReachProbe<'m> {
     fn advance(&mut self, now: Instant) -> Result<(), End> {
         let Phase::Greeting(handshake) = &mut self.phase else { return Ok(()) };
         let admitted = handshake.advance(now, &self.config.cluster, &mut self.framed)?;
-        let Some(Admitted { term, features, .. }) = admitted else { return Ok(()) };
-        let has_written = term != Term::NONE && features & FEATURE_ONE_DEVICE != 0;
-        self.leader_term = has_written.then_some(term);
+        let Some(Admitted { term, .. }) = admitted else { return Ok(()) };
+        self.leader_term = (term != Term::NONE).then_some(term);
         Err(End::ProbeAnswered)
     }
 }

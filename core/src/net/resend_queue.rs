@@ -111,15 +111,6 @@ impl<'m> ResendQueue<'m> {
         }
     }
 
-    /// Lets `edit` change the payload of each request of this kind.
-    pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
-        for entry in &self.entries[..self.len] {
-            if entry.kind == kind && entry.part == Part::Request {
-                edit(&mut self.space[entry.offset as usize..][..entry.bytes as usize]);
-            }
-        }
-    }
-
     /// Returns all entries in order.
     pub(super) fn entries(&self) -> &[QueuedMessage] {
         &self.entries[..self.len]

@@ -229,11 +229,6 @@ impl<'m, S: Side> Session<'m, S> {
         (self.request_last, self.peer_request_last) = (request, peer_request);
     }
 
-    /// Lets `edit` change the unanswered requests of this kind before they are sent again.
-    pub(super) fn edit_requests(&mut self, kind: Kind, edit: impl Fn(&mut [u8])) {
-        self.queue.edit_requests(kind, edit);
-    }
-
     /// Resumes on a new connection. The peer has taken all messages up to `taken`.
     pub(super) fn resume(&mut self, taken: u64) -> Result<(), ProtocolViolation> {
         if taken < self.acked || taken > self.sent_max {
@@ -241,19 +236,6 @@ impl<'m, S: Side> Session<'m, S> {
         }
         self.sent = taken;
         Ok(())
-    }
-
-    /// After [`resume`](Self::resume), drops the requests that the peer has not taken and, with
-    /// these features, does not know. A mount may have been reloaded into an older program, which
-    /// would end every connection at such a request.
-    pub(super) fn withdraw_unknown(&mut self, features: u64) {
-        self.queue.retain(|kept| {
-            kept.seq <= self.sent
-                || kept.part != Part::Request
-                || kept.kind.feature() & !features == 0
-        });
-        self.queue.renumber_after(self.sent);
-        self.sent_max = self.sent_max.min(self.queue.last());
     }
 
     pub(super) fn limits(&self) -> SessionLimits {

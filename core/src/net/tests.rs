@@ -10,5 +10,4 @@ mod interleavings;
 mod known_answers;
 mod raw;
 mod reach_probes;
-mod rollback;
 mod world;

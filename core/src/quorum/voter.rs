@@ -238,6 +238,10 @@ pub enum Refusal {
     Reverted,
     /// The volume's settings have these features, which this program does not support.
     UnknownFeatures(u64),
+    /// The volume [needs a conversion](crate::format::super_block::Super::needs_conversion).
+    Unconverted,
+    /// This mounted client runs a release that cannot work with this one.
+    OldMount(crate::format::ClientId),
 }
 
 impl Refusal {
@@ -245,9 +249,11 @@ impl Refusal {
     /// more.
     fn still_owns_slot(self) -> bool {
         match self {
-            Refusal::RoundsExhausted | Refusal::RootLost { .. } | Refusal::UnknownFeatures(_) => {
-                true
-            }
+            Refusal::RoundsExhausted
+            | Refusal::RootLost { .. }
+            | Refusal::UnknownFeatures(_)
+            | Refusal::Unconverted
+            | Refusal::OldMount(_) => true,
             Refusal::SlotInUse
             | Refusal::Unfenced { .. }
             | Refusal::Corrupt

@@ -97,6 +97,8 @@ pub enum StartError {
     Voter(quorum::ConfigError),
     /// This version cannot write the volume.
     ReadOnly,
+    /// The volume [needs a conversion](crate::format::super_block::Super::needs_conversion).
+    Unconverted,
 }
 
 impl From<ArenaFull> for StartError {

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
+use crate::format::features::CONVERSION_ADVICE;
 use crate::format::features::FEATURES;
 use crate::format::incident::{Condition, IncidentKind};
 use crate::format::quorum::Slot;
@@ -13,6 +14,7 @@ use crate::net::End;
 use crate::quorum::{Loss, Refusal};
 use crate::store::TakeoverError;
 use crate::trace::Level;
+use crate::upgrade::{OLDEST_PEER, UPGRADE_ADVICE};
 use core::fmt;
 use outrider_hal::{BlockResult, Endpoint};
 
@@ -28,6 +30,8 @@ pub enum ServerEvent {
     Serving(Term),
     /// The server's quorum slot durably records that it listens.
     Listening(Term, Endpoint),
+    /// A mount or a command was refused, because it lacks a part of the protocol.
+    OldProgramRefused,
     /// A client connected.
     Up(ClientId),
     /// A client's connection ended.
@@ -179,6 +183,7 @@ impl ServerEvent {
             | ServerEvent::Evicting(..)
             | ServerEvent::LinkDown
             | ServerEvent::GivingWay
+            | ServerEvent::OldProgramRefused
             | ServerEvent::Thawed(_)
             | ServerEvent::FileLocksOverflow(_)
             | ServerEvent::RunUnreadable(..)
@@ -229,6 +234,10 @@ impl fmt::Display for ServerEvent {
             ServerEvent::GivingWay => {
                 f.write_str("resigning: the network link is down, and another server can lead")
             }
+            ServerEvent::OldProgramRefused => write!(
+                f,
+                "refused a mount or a command of a release before {OLDEST_PEER}; upgrade its host"
+            ),
             ServerEvent::Frozen => f.write_str("the volume is frozen"),
             ServerEvent::Thawed(result) => write_thawed(f, result),
             ServerEvent::Evicted(client) => write!(f, "client {client} is evicted"),
@@ -431,6 +440,14 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
             f,
             "the volume has features that this version does not support ({bits:#x}); upgrade this \
              server"
+        ),
+        Refusal::Unconverted => {
+            write!(f, "the volume {CONVERSION_ADVICE} outrider tune -O 0.2 DEVICE")
+        }
+        Refusal::OldMount(client) => write!(
+            f,
+            "client {client} runs a release before {OLDEST_PEER}, and this server would evict it; \
+             start the previous server again, so that it can unmount. {UPGRADE_ADVICE}"
         ),
         Refusal::Reverted => f.write_str(
             "this server's memory is older than the volume, as after a revert to a memory \

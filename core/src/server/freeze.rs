@@ -40,11 +40,10 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
-use crate::net::ServerSessions;
 use crate::node::Next;
 use crate::quorum::CheckToken;
 use core::time::Duration;
-use outrider_hal::{Instant, StreamId};
+use outrider_hal::Instant;
 
 /// The longest that a thaw waits for the clients' confirmations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -352,14 +351,12 @@ impl Freeze {
                     |member: &Member| is_awaited(member) && !clients.is_connected(member.client);
                 let is_slow =
                     |it: &Member| is_awaited(it) && it.quiescence != Quiescence::WrittenBack;
-                let is_old = |member: &Member| is_awaited(member) && !member.can_freeze;
                 // The leader may have recorded a client whose greeting came before the freeze.
                 let is_late =
                     |it: &Member| self.is_recording() && it.quiescence != Quiescence::Quiet;
                 let is_abandoned = self.waiter.is_some_and(|(at, _)| !clients.sessions.is_up(at));
                 any(FreezeResult::Evicted, &Member::is_evicting_or_evicted)
                     .or_else(|| any(FreezeResult::Silent, &is_silent))
-                    .or_else(|| any(FreezeResult::Unsupported, &is_old))
                     .or_else(|| any(FreezeResult::Unconfirmed, &is_late))
                     .or_else(|| is_expired.then(|| named(FreezeResult::Expired, &is_slow)))
                     .or_else(|| is_abandoned.then(|| FreezeResult::Interrupted.into()))
@@ -370,8 +367,7 @@ impl Freeze {
     /// Asks the clients to write back their pages for a snapshot. Returns whether all have.
     fn write_back_pages(&self, now: Instant, clients: &mut Clients<'_>) -> bool {
         let request = ServerRequest::WriteBack(self.remaining_ms(now).into());
-        let takes_part =
-            |it: &&mut Member| self.is_for_snapshot && it.is_mounted() && it.can_write_back;
+        let takes_part = |member: &&mut Member| self.is_for_snapshot && member.is_mounted();
         let mut is_done = true;
         for member in clients.members.all_mut().iter_mut().filter(takes_part) {
             if member.quiescence == Quiescence::Running
@@ -443,14 +439,4 @@ fn release_clients(members: &mut Members<'_>) {
             other => other,
         };
     }
-}
-
-/// Whether the client that greets on this connection can take part in a freeze.
-pub(super) fn can_freeze(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
-    sessions.knows(stream, Kind::Quiesce) == Some(true)
-}
-
-/// Whether it can write back its pages in a step before that.
-pub(super) fn can_write_back(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
-    sessions.knows(stream, Kind::WriteBack) == Some(true)
 }

@@ -2,14 +2,13 @@
 //!
 //! ```text
 //!  Configure --> Asking --all can follow--> Probing --> Committing --> Publishing --> answered
-//!                 |  ^                      if it grows  one commit     quorum block,
-//!                 v  |                                                  spare super block
-//!               Enabling: spare, super block, quorum block, if the volume lacks the feature
+//!                                           if it grows  one commit     quorum block,
+//!                                                                       spare super block
 //! ```
 //!
 //! * `rules`: what prevents a change.
 //! * `notices`: the messages to the mounts.
-//! * `super_writer`: the I/O on the super block and its spare.
+//! * `super_writer`: the I/O on the spare super block.
 //! * `voters`: changes of the set of voters.
 //!
 //! # Invariants
@@ -20,9 +19,6 @@
 //!   repeated request changes nothing.
 //! * At the moment at which the change joins a commit, every recorded client that is neither
 //!   evicted nor leaving has accepted the proposal.
-//! * No root has settings before the super block has the feature and this leader's quorum block has
-//!   the new generation, both durably. A program without the feature, which would take that root
-//!   for torn, is therefore not elected after the commit is confirmed.
 //! * A new spare super block is written only after its size is confirmed. Each leader of a volume
 //!   that has grown writes it again.
 //! * A change is answered when the leader's quorum block durably shows it, and every mount has
@@ -96,8 +92,6 @@ struct Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Asking,
-    /// Writing the super block, and then the quorum block.
-    Enabling(Option<Writes>),
     /// Reading the new last block.
     Probing,
     Committing,
@@ -193,16 +187,10 @@ impl<'m> SettingsState<'m> {
         let mut next = Next::Idle;
         match before {
             Some(Stage::Asking) => next = self.step_asking(now, volume, voter, clients, table),
-            Some(Stage::Enabling(Some(writes))) if voter.has_written(writes) => {
-                self.set_stage(Stage::Asking);
-            }
             Some(Stage::Publishing(writes)) if voter.has_written(writes) && is_idle => {
                 next = self.step_published(now, clients);
             }
-            Some(
-                Stage::Enabling(_) | Stage::Probing | Stage::Committing | Stage::Publishing(_),
-            )
-            | None => {}
+            Some(Stage::Probing | Stage::Committing | Stage::Publishing(_)) | None => {}
         }
         self.send_notices(volume, clients);
         let after = self.change.map(|change| change.stage);
@@ -288,12 +276,7 @@ impl<'m> SettingsState<'m> {
         if !self.writer.is_idle() {
             return;
         }
-        let has_feature = volume.has_settings();
-        mutant!(FieldsBeforeBit => let has_feature = true);
-        if !has_feature {
-            self.writer.begin(Job::Enable(spare_blkno(volume.blocks())));
-            self.set_stage(Stage::Enabling(None));
-        } else if proposed.blocks > volume.blocks() {
+        if proposed.blocks > volume.blocks() {
             self.writer.begin(Job::Probe(spare_blkno(proposed.blocks)));
             self.set_stage(Stage::Probing);
         } else {
@@ -308,7 +291,7 @@ impl<'m> SettingsState<'m> {
         self.set_stage(stage);
     }
 
-    /// Returns the next request for the super block or its spare.
+    /// Returns the next request for the spare super block.
     pub(super) fn poll_request(&mut self, volume: &Super) -> Option<BlockOp<'m>> {
         self.writer.poll_request(volume)
     }
@@ -317,7 +300,6 @@ impl<'m> SettingsState<'m> {
     pub(super) fn handle_completion(
         &mut self,
         done: Completion<'m>,
-        voter: &mut Voter<'_>,
         clients: &mut Clients<'_>,
         table: &mut Table<'_>,
         log: &mut Log<'_>,
@@ -333,12 +315,7 @@ impl<'m> SettingsState<'m> {
                 }
             }
             (Job::Probe(_), None) => self.begin_configure(table),
-            (Job::Enable(_), None) => {
-                voter.enable_settings();
-                let writes = voter.write_again();
-                self.set_stage(Stage::Enabling(Some(writes)));
-            }
-            (Job::Probe(_) | Job::Enable(_), Some(blkno)) => {
+            (Job::Probe(_), Some(blkno)) => {
                 let node = NodeId::Voter(self.slot);
                 let obstacle = Obstacle { node, reason: Reason::IO, detail: blkno.0 };
                 self.end_change(Ok(&[ObstacleRecord::new(&obstacle)]), clients);
@@ -405,9 +382,9 @@ impl<'m> SettingsState<'m> {
         let new = *volume.settings();
         voter.learn_settings(&new);
         // A mount may have read other settings from a root that was never confirmed.
-        let may_differ = volume.has_settings();
-        mutant!(UnconfirmedKept => let may_differ = false);
-        self.notice += u64::from(stored.is_some() || may_differ);
+        let may_differ = true;
+        mutant!(UnconfirmedKept => let may_differ = stored.is_some());
+        self.notice += u64::from(may_differ);
         let is_resized = is_first || new.blocks != old.blocks;
         self.is_spare_due |= is_resized && volume.has_grown();
         if !is_first {

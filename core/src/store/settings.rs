@@ -25,11 +25,6 @@ impl Store<'_> {
         &self.volume
     }
 
-    /// Replaces the super block, after a change of it that affects no tree.
-    pub fn set_super(&mut self, volume: &Super) {
-        self.volume = volume.with_settings(self.trees.settings.as_ref());
-    }
-
     /// Changes the settings, or nothing. The size must not decrease.
     pub fn configure(&mut self, settings: &Settings, pins: &mut Pins<'_>) -> Result<(), Stop> {
         let before = self.trees.free.volume_blocks();

@@ -8,11 +8,11 @@
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use outrider_core::client::node::SKIP_TO_REREAD;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     ActivityQuery, ActivityRecord, AwaitedLockRecord, ClientRequest, EXPORT_RECORDS_MAX,
     ExportRecord, ServerAnswer,
 };
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::mount::exports::EXPORTS_MAX;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -33,16 +33,8 @@ pub(crate) struct Report {
     pub(crate) reread: Vec<ExportRecord>,
 }
 
-/// The reason why there is no report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Missing {
-    OldLeader,
-    OldMount,
-    Unresponsive,
-}
-
-/// The reports, by client ID.
-pub(crate) type Reports = BTreeMap<u64, Result<Report, Missing>>;
+/// The reports, by client ID. A mount that does not respond has none.
+pub(crate) type Reports = BTreeMap<u64, Option<Report>>;
 
 /// Asks these clients, which then measure their waits for `watch_ms`.
 pub(crate) fn query(
@@ -55,12 +47,12 @@ pub(crate) fn query(
     while clients.peek().is_some() {
         let mut memory = ScratchRegion::default();
         let mut admin = AdminConnection::connect(&mut memory, volume, leader)?;
-        // The leader's protocol features are known after its first reply.
+        // A leader that does not respond must not be taken for a mount that does not.
         admin.space()?;
         for client in clients.by_ref() {
             let Ok(report) = fetch(&mut admin, client, watch_ms) else {
                 // The unanswered request occupies this connection.
-                reports.insert(client, Err(Missing::Unresponsive));
+                reports.insert(client, None);
                 break;
             };
             reports.insert(client, report);
@@ -73,10 +65,7 @@ fn fetch(
     admin: &mut AdminConnection<'_>,
     client: u64,
     watch_ms: u32,
-) -> Result<Result<Report, Missing>, String> {
-    if !admin.knows(Kind::GetActivity) {
-        return Ok(Err(Missing::OldLeader));
-    }
+) -> Result<Option<Report>, String> {
     let take = |answer: &ServerAnswer<'_>| {
         let ServerAnswer::GetActivity(it) = answer else { return None };
         Some(Report {
@@ -96,12 +85,15 @@ fn fetch(
             Ok(page) => {
                 exports.extend_from_slice(&page.exports);
                 if page.exports.len() < EXPORT_RECORDS_MAX || exports.len() >= EXPORTS_MAX {
-                    return Ok(Ok(Report { exports, reread: reread.unwrap_or_default(), ..page }));
+                    return Ok(Some(Report {
+                        exports,
+                        reread: reread.unwrap_or_default(),
+                        ..page
+                    }));
                 }
             }
-            Err(ErrorCode::BadFeature) => return Ok(Err(Missing::OldMount)),
             Err(ErrorCode::Busy) if polling.pause() => {}
-            Err(_) => return Ok(Err(Missing::Unresponsive)),
+            Err(_) => return Ok(None),
         }
     }
 }

@@ -11,10 +11,10 @@ use super::connection::{self, AdminConnection};
 use crate::volume::device::DeviceReader;
 use outrider_core::format::bad_block::BadBlock;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer, Verdict,
 };
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::waiting::Waiting;
@@ -36,12 +36,8 @@ pub(crate) struct BadBlockList {
 }
 
 impl BadBlockList {
-    /// Fetches the list; `None` if the leader is too old to keep one. The connection must have
-    /// completed a request before, so that the leader's protocol features are known.
-    pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Option<Self>, String> {
-        if !connection.knows(Kind::ListBadBlocks) {
-            return Ok(None);
-        }
+    /// Fetches the list.
+    pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Self, String> {
         let mut blocks = Vec::<BadBlock>::new();
         loop {
             let from = blocks.last().map_or(0, |last| last.blkno.0.saturating_add(1));
@@ -52,7 +48,7 @@ impl BadBlockList {
             })?;
             match entry.block.filter(|bad| bad.blkno.0 >= from && blocks.len() < LISTED_MAX) {
                 Some(bad) => blocks.push(bad),
-                None => return Ok(Some(BadBlockList { summary: entry.summary, blocks })),
+                None => return Ok(BadBlockList { summary: entry.summary, blocks }),
             }
         }
     }
@@ -63,7 +59,7 @@ impl BadBlockList {
     }
 }
 
-/// Connects to a leader that keeps a list, and calls `with` on the connection.
+/// Connects to the leader, and calls `with` on the connection.
 pub(super) fn with_leader<T>(
     reader: &DeviceReader,
     volume: &Super,
@@ -73,16 +69,12 @@ pub(super) fn with_leader<T>(
     let leader = connection::verify_leader(reader, volume, &leader.ok_or("no server is running")?)?;
     let mut memory = ScratchRegion::default();
     let mut connection = AdminConnection::connect(&mut memory, volume, &leader)?;
-    connection.space()?;
-    match connection.knows(Kind::ListBadBlocks) {
-        true => with(&mut connection),
-        false => Err("its version keeps no list of bad blocks".to_owned()),
-    }
+    with(&mut connection)
 }
 
 /// The end of the last scrub, if a leader responds and knows of one.
 pub(crate) fn last_scrub_ms(reader: &DeviceReader, volume: &Super) -> Option<u64> {
-    with_leader(reader, volume, BadBlockList::query).ok()??.scrubbed_ms()
+    with_leader(reader, volume, BadBlockList::query).ok()?.scrubbed_ms()
 }
 
 /// What the leader made of a scrub's bad blocks.

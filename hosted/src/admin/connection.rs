@@ -14,14 +14,15 @@ use outrider_core::arena::Arena;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Statfs};
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::net::{
     BufferLimits, ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey,
     End, Incoming, SessionLimits, Timing,
 };
 use outrider_core::quorum::{self, Leader, Slots, Watcher, WatcherBlocks};
+use outrider_core::upgrade::{OLDEST_PEER, UPGRADE_ADVICE};
 use outrider_hal::{BlockOp, Clock, Completion, Endpoint, Entropy, Instant, IoError, StreamId};
 use outrider_hosted::mount::SNAPSHOT_XATTR;
 use outrider_hosted::platform::clock::Polling;
@@ -219,17 +220,16 @@ fn cluster(volume: &Super) -> Cluster {
     Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key))
 }
 
-/// Whether a server, which need not lead, knows requests of this kind. The first two records
-/// of a greeting show that.
-pub(crate) fn knows(volume: &Super, server: Endpoint, kind: Kind) -> Result<bool, String> {
+/// Whether a server, which need not lead, can work with this program. The first two records of a
+/// greeting show that.
+pub(crate) fn is_compatible(volume: &Super, server: Endpoint) -> Result<bool, String> {
     let mut memory = ScratchRegion::default();
-    let cluster = Cluster { features_required: kind.feature(), ..cluster(volume) };
-    let mut connection = AdminConnection::open(&mut memory, cluster, server)?;
+    let mut connection = AdminConnection::open(&mut memory, cluster(volume), server)?;
     let until = BootClock.now().plus(LEADER_TIMEOUT);
     while !connection.session.is_up() {
         match connection.session.poll_close() {
-            Some((_, End::Refused { error, .. } | End::Refusing(error))) => {
-                return Ok(error != ErrorCode::BadFeature);
+            Some((_, end @ (End::Refused { .. } | End::Refusing(_)))) => {
+                return Ok(!end.is_server_too_old());
             }
             Some((_, end)) => return Err(describe_end(end)),
             None if BootClock.now() >= until => return Err("request timed out".to_owned()),
@@ -239,10 +239,16 @@ pub(crate) fn knows(volume: &Super, server: Endpoint, kind: Kind) -> Result<bool
     Ok(true)
 }
 
+/// Why this program refuses an old server, with the remedy.
+pub(crate) fn server_too_old() -> String {
+    format!("the server runs a release before {OLDEST_PEER}. {UPGRADE_ADVICE}")
+}
+
 /// Describes the end of a connection to a server.
 fn describe_end(end: End) -> String {
     let other_port = "give this volume's server a free port with outrider server --address";
     match end {
+        _ if end.is_server_too_old() => server_too_old(),
         End::Refused { error, .. } | End::Refusing(error) => match error {
             ErrorCode::WrongVolume => {
                 format!("a server of another volume has that port; {other_port}")
@@ -377,11 +383,6 @@ impl<'m> AdminConnection<'m> {
     ) -> Result<T, String> {
         let answer = self.request_with_timeout(LEADER_TIMEOUT, request, take)?;
         answer.map_err(|error| format!("request rejected ({error})"))
-    }
-
-    /// Whether the leader knows requests of this kind.
-    pub(crate) fn knows(&self, kind: Kind) -> bool {
-        self.session.has_features(kind.feature())
     }
 
     /// Whether the connection is encrypted, once it has completed a request.

@@ -12,8 +12,8 @@ use outrider_core::format::health_block::{
 };
 use outrider_core::format::incident::Incident;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientRequest, Payload, ServerAnswer};
-use outrider_core::format::wire::{ErrorCode, Kind};
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
 use std::time::Duration;
@@ -21,15 +21,11 @@ use std::time::Duration;
 /// Poll interval while a new leader loads the block.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A leader's answer: `None` if its version keeps no health block.
-pub(crate) type Answer<T> = Option<Result<T, ErrorCode>>;
+/// A leader's answer.
+pub(crate) type Answer<T> = Result<T, ErrorCode>;
 
-/// Fetches the leader's copy. The connection must have completed a request before.
+/// Fetches the leader's copy.
 pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Answer<StoredHealth>, String> {
-    if !connection.knows(Kind::GetStoredHealth) {
-        return Ok(None);
-    }
-
     let take = |answer: &ServerAnswer<'_>| match answer {
         ServerAnswer::GetStoredHealth(stored) => Some(**stored),
         _ => None,
@@ -42,7 +38,7 @@ pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Answer<Store
             take,
         )? {
             Err(ErrorCode::Busy) if polling.pause() => {}
-            answer => return Ok(Some(answer)),
+            answer => return Ok(answer),
         }
     }
 }
@@ -62,7 +58,7 @@ pub(crate) fn newest(
 
 /// The newest contents, with or without a leader.
 pub(crate) fn read(volume: &Volume) -> Result<StoredHealth, Failure> {
-    let answer = with_leader(&volume.device, &volume.super_block, query).ok().flatten();
+    let answer = with_leader(&volume.device, &volume.super_block, query).ok();
     newest(volume, answer.as_ref()).map_err(|Failure { what, .. }| {
         Failure::new(format!("cannot read the health block of {}: {what}", volume.device.name()))
     })
@@ -76,24 +72,16 @@ pub(crate) fn send(
 ) -> Result<Answer<()>, String> {
     let mut memory = ScratchRegion::default();
     let mut connection = AdminConnection::connect(&mut memory, volume, leader)?;
-    connection.space()?;
-
-    let is_known = connection.knows(request.kind());
-    is_known
-        .then(|| connection.request_with_timeout(LEADER_TIMEOUT, request, |_| Some(())))
-        .transpose()
+    connection.request_with_timeout(LEADER_TIMEOUT, request, |_| Some(()))
 }
 
-/// Makes changes durable. Returns false if the leader's version keeps no health block.
+/// Makes changes durable.
 fn change(
     reader: &DeviceReader,
     volume: &Super,
     requests: &[ClientRequest<'_>],
-) -> Result<bool, String> {
+) -> Result<(), String> {
     with_leader(reader, volume, |connection| {
-        if !connection.knows(Kind::GetStoredHealth) {
-            return Ok(false);
-        }
         for request in requests {
             send_report(connection, request, |_| Some(()))?.map_err(|error| match error {
                 ErrorCode::Busy => "the volume is frozen or busy; try again later".to_owned(),
@@ -101,31 +89,25 @@ fn change(
                 error => format!("{error}; check the device, and the leader's path to it"),
             })?;
         }
-        Ok(true)
+        Ok(())
     })
 }
 
 /// Removes these entries, unless they have got further incidents.
 pub(crate) fn accept(volume: &Volume, seen: &[Incident]) -> Result<(), Failure> {
-    let why = match change(
-        &volume.device,
-        &volume.super_block,
-        &Vec::from_iter(seen.iter().map(ClientRequest::AcceptIncident)),
-    ) {
-        Ok(true) => return Ok(()),
-        Ok(false) => "the leader's version keeps none; upgrade the servers".to_owned(),
-        Err(why) => why,
-    };
-    Err(Failure::new(format!("cannot accept the incidents of {}: {why}", volume.device.name())))
+    let requests = Vec::from_iter(seen.iter().map(ClientRequest::AcceptIncident));
+    change(&volume.device, &volume.super_block, &requests).map_err(|why| {
+        Failure::new(format!("cannot accept the incidents of {}: {why}", volume.device.name()))
+    })
 }
 
-/// Has the volume remember the progress of a replica. A leader of version 0.5 remembers nothing.
+/// Has the volume remember the progress of a replica.
 pub(crate) fn note_replica(
     reader: &DeviceReader,
     volume: &Super,
     news: &KnownReplica,
 ) -> Result<(), Failure> {
-    change(reader, volume, &[ClientRequest::NoteReplica(news)]).map(drop).map_err(|why| {
+    change(reader, volume, &[ClientRequest::NoteReplica(news)]).map_err(|why| {
         Failure::new(format!("cannot change the replicas of {}: {why}", reader.name()))
     })
 }

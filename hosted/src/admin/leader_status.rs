@@ -14,11 +14,11 @@ use outrider_core::format::ClientId;
 use outrider_core::format::health_block::StoredHealth;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, ClientStatusRecord, Health, LockWaitRecord, ServerAnswer, Statfs,
     Status, TroubleRecord,
 };
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::memory::ScratchRegion;
 
 /// Maximum number of waiting lock requests to fetch.
@@ -34,15 +34,13 @@ pub(crate) struct LeaderStatus {
     pub(crate) waits: Vec<LockWaitRecord>,
     /// The client information that the leader has received. Client ID 0 is the leader itself.
     pub(crate) client_infos: Vec<ClientInfo>,
-    /// `None` if the leader's version keeps no such list.
-    pub(crate) bad_blocks: Option<BadBlockList>,
-    /// `None` if the leader's version does not report it.
-    pub(crate) health: Option<Health>,
+    pub(crate) bad_blocks: BadBlockList,
+    pub(crate) health: Health,
     /// The reports of the clients that are in trouble, by client ID.
     pub(crate) troubles: Vec<TroubleRecord>,
     /// The leader's copy of the health block.
     pub(crate) stored_health: incidents::Answer<StoredHealth>,
-    /// The free blocks in long extents, if the leader reports them.
+    /// The free blocks in long extents, unless the volume is full.
     pub(crate) long_blocks: Option<u64>,
     /// Oldest first, or why the leader cannot list them.
     pub(crate) snapshots: Result<Vec<Snapshot>, ErrorCode>,
@@ -132,15 +130,15 @@ impl LeaderStatus {
         })
     }
 
-    /// How long the leader has waited for an unresponsive client, if it reports that.
+    /// How long the leader has waited for an unresponsive client.
     pub(crate) fn silent_ms(&self, client: &ClientStatusRecord) -> Option<u32> {
         let left = Some(client.awaited_ms.get()).filter(|left| *left > 0)?;
-        Some(self.health?.limit_ms.saturating_sub(left))
+        Some(self.health.limit_ms.saturating_sub(left))
     }
 
     /// The time until a conflict evicts an unresponsive client.
     pub(crate) fn evictable_in_ms(&self, client: &ClientStatusRecord) -> u32 {
-        let courtesy = self.health.map_or(0, |it| it.limit_ms.saturating_sub(it.recovery_ms));
+        let courtesy = self.health.limit_ms.saturating_sub(self.health.recovery_ms);
         client.awaited_ms.get().saturating_sub(courtesy)
     }
 
@@ -150,13 +148,12 @@ impl LeaderStatus {
     }
 }
 
-/// Fetches all client information. The connection must have completed a request before, so that the
-/// leader's protocol features are known.
+/// Fetches all client information.
 pub(crate) fn client_infos(
     connection: &mut AdminConnection<'_>,
 ) -> Result<Vec<ClientInfo>, String> {
     let mut client_infos = Vec::<ClientInfo>::new();
-    while connection.knows(Kind::ListClientInfo) {
+    loop {
         let from = client_infos.last().map_or(0, |last| last.client.get().saturating_add(1));
         let request = ClientRequest::ListClientInfo(ClientId(from));
         let more = connection.request(&request, |answer| match answer {
@@ -171,13 +168,13 @@ pub(crate) fn client_infos(
     Ok(client_infos)
 }
 
-/// Fetches at most `count` reports of trouble. An old leader has none.
+/// Fetches at most `count` reports of trouble.
 pub(crate) fn troubles(
     connection: &mut AdminConnection<'_>,
     count: usize,
 ) -> Result<Vec<TroubleRecord>, String> {
     let mut all = Vec::<TroubleRecord>::new();
-    while connection.knows(Kind::NextTrouble) && all.len() < count {
+    while all.len() < count {
         let from = ClientId(all.last().map_or(0, |last| last.client.get().saturating_add(1)));
         let next =
             connection.request(&ClientRequest::NextTrouble(from), |answer| match answer {
@@ -192,12 +189,10 @@ pub(crate) fn troubles(
     Ok(all)
 }
 
-/// The leader's health report; `None` if it is too old to have one.
-pub(crate) fn health(connection: &mut AdminConnection<'_>) -> Result<Option<Health>, String> {
-    let take = |answer: &ServerAnswer<'_>| match answer {
+/// The leader's health report.
+pub(crate) fn health(connection: &mut AdminConnection<'_>) -> Result<Health, String> {
+    connection.request(&ClientRequest::Health, |answer| match answer {
         ServerAnswer::Health(health) => Some(*health),
         _ => None,
-    };
-    let has_health = connection.knows(Kind::Health);
-    has_health.then(|| connection.request(&ClientRequest::Health, take)).transpose()
+    })
 }

@@ -12,10 +12,10 @@ use crate::volume::device::DeviceReader;
 use outrider_core::file_locks::server::Limits;
 use outrider_core::file_locks::{ClientOp, Message};
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, HoldersRecord, ServerAnswer,
 };
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::quorum::Leader;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -44,11 +44,6 @@ pub(crate) fn query(
         volume,
         &connection::verify_leader(reader, volume, leader)?,
     )?;
-    // The leader's protocol features are known after its first reply.
-    admin.space()?;
-    if !admin.knows(Kind::Holders) {
-        return Err("its version is too old; run outrider locks --files on each host".to_owned());
-    }
     let polling = Polling::start(TIMEOUT, RETRY_INTERVAL);
     loop {
         let holders = list(&mut admin, ino)?;

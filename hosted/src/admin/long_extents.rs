@@ -4,7 +4,6 @@ use crate::admin::connection::AdminConnection;
 use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::failure::Failure;
 use crate::volume::reader::Volume;
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{ClientRequest, LoanPurpose, ServerAnswer};
 use outrider_core::store::reserves::{Floors, LONG_BLOCKS, RUN_BLOCKS_MIN};
 
@@ -16,9 +15,9 @@ pub(crate) struct Shortage {
     pub(crate) extent_blocks_min: u64,
 }
 
-/// The free blocks in long extents. A full volume and an old leader report none.
+/// The free blocks in long extents. A full volume reports none.
 pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Option<u64>, String> {
-    if connection.space()?.blocks_free < FULL_BLOCKS || !connection.knows(Kind::LongBlocks) {
+    if connection.space()?.blocks_free < FULL_BLOCKS {
         return Ok(None);
     }
     connection.request(&ClientRequest::LongBlocks, |answer| match answer {

@@ -90,14 +90,14 @@ fn bytes(blocks: u64) -> f64 {
 
 /// Adds the metrics that the leader reports.
 fn volume(page: &mut Page, answer: &LeaderStatus) {
-    let stored = answer.stored_health.as_ref().and_then(|stored| stored.as_ref().ok());
+    let stored = answer.stored_health.as_ref().ok();
     let metrics = LeaderMetrics {
         status: answer.status,
         space: answer.space,
-        clients: ClientCounts::of(answer.clients.iter().copied(), answer.health),
+        clients: ClientCounts::of(answer.clients.iter().copied(), &answer.health),
         lock_wait_ms: answer.waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0),
         health: answer.health,
-        bad_blocks: answer.bad_blocks.as_ref().map(|list| list.summary),
+        bad_blocks: answer.bad_blocks.summary,
         snapshots: answer.snapshots.as_deref().ok().map(|all| SnapshotSummary::new(all, stored)),
         incidents: stored.map(|stored| IncidentSummary::from(&stored.incidents)),
     };

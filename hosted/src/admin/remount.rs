@@ -15,7 +15,7 @@ use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
 use std::path::Path;
 
-/// Whether the mount's process accepts writes. An older version that does not report this counts as
+/// Whether the mount's process accepts writes. One that does not answer counts as
 /// writable; it rejects writes itself if it is not.
 fn accepts_writes(at: &Path) -> bool {
     let mut value = [0];

@@ -8,7 +8,6 @@ use crate::failure::Failure;
 use crate::health::names::client_by_id;
 use crate::volume::device::DeviceReader;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{FreezeReport, FreezeResult};
 use outrider_hosted::platform::memory::ScratchRegion;
 use std::path::{Path, PathBuf};
@@ -61,13 +60,8 @@ impl Served {
     ) -> Result<AdminConnection<'m>, Setback> {
         let connected = AdminConnection::connect(memory, &self.volume, leader);
         let mut connection = connected.map_err(Setback::Retry)?;
-        // The leader's features are known after the first answer.
+        // A request that is not repeated must not be the first to find the leader gone.
         connection.space().map_err(Setback::Retry)?;
-        if !connection.knows(Kind::Freeze) {
-            let name = self.reader.name();
-            let what = format!("the leader of {name} cannot freeze a volume, and needs an upgrade");
-            return Err(Failure::new(what).into());
-        }
         Ok(connection)
     }
 
@@ -88,9 +82,6 @@ impl Served {
             FreezeResult::AlreadyFrozen => {
                 "it is already frozen; wait for that freeze, or end it with outrider thaw"
                     .to_owned()
-            }
-            FreezeResult::Unsupported => {
-                format!("the version of {} is too old; upgrade or unmount there", clients())
             }
             FreezeResult::Silent => format!(
                 "no answer from {}; restore the connection, or power off the host and run \

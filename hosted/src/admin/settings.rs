@@ -6,8 +6,6 @@
 //!   the settings are read and edited again, so nothing is applied twice.
 //! * No change is requested during a freeze. The leader would apply it at the thaw, even if the
 //!   command had failed or was interrupted by then.
-//! * The feature `settings` is requested only when every running server has shown that it knows it.
-//!   The leader checks the mounts.
 
 use super::connection::{self, AdminConnection, Target};
 use super::leader_status::{client_infos, health};
@@ -17,17 +15,14 @@ use crate::size;
 use crate::volume::device::{DeviceReader, RESCAN};
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::features;
-use crate::volume::servers::{self, SlotState};
-use outrider_api::command;
-use outrider_core::format::features::INCOMPAT_SETTINGS;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, SlotRecord, State, parse};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, NodeId, OBSTACLES_MAX, Obstacle, Reason, ServerAnswer,
 };
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::quorum::Leader;
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -60,14 +55,8 @@ pub(crate) fn change(
     target.check_served()?;
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
-    let path = plain(target.mounted.as_ref().unwrap_or(&target.device).display());
-    let mut change = Change {
-        reader: &reader,
-        volume: &volume,
-        path,
-        before: None,
-        progress: Progress::Nothing,
-    };
+    let mut change =
+        Change { reader: &reader, volume: &volume, before: None, progress: Progress::Nothing };
     let _waiting = Waiting::on(format!("the leader of {} to confirm the change", reader.name()));
     let retries = Retries::begin(&volume);
     loop {
@@ -104,8 +93,6 @@ pub(crate) fn show_blocks(blocks: u64) -> String {
 struct Change<'a> {
     reader: &'a DeviceReader,
     volume: &'a Super,
-    /// The mount point or the device.
-    path: String,
     /// The settings according to the first leader that answered.
     before: Option<Settings>,
     progress: Progress,
@@ -137,15 +124,11 @@ impl Change<'_> {
         let mut memory = ScratchRegion::default();
         let connected = AdminConnection::connect(&mut memory, volume, &verified);
         let mut connection = connected.map_err(Setback::Retry)?;
-        let told = current_settings(&mut connection).map_err(Setback::Retry)?;
-        let current = told.unwrap_or(*volume.settings());
+        let current = current_settings(&mut connection).map_err(Setback::Retry)?;
         let before = *self.before.get_or_insert(current);
         let after = edit(&current)?;
-        if current.features & INCOMPAT_SETTINGS == 0 {
-            self.check_enabling(&after, &leader)?;
-        }
         let health = health(&mut connection).map_err(Setback::Retry)?;
-        if after != current && health.is_some_and(|health| health.frozen_ms > 0) {
+        if after != current && health.frozen_ms > 0 {
             if self.progress == Progress::Nothing {
                 log::notice(&format!("{name} is frozen; waiting for the thaw"));
                 self.progress = Progress::AwaitsThaw;
@@ -169,7 +152,7 @@ impl Change<'_> {
             Err(ErrorCode::Busy | ErrorCode::Stale) => {
                 Err(Setback::Retry("another change is in progress".to_owned()))
             }
-            Err(ErrorCode::BadFeature) => Err(self.too_old(&[leader_slot(&leader)], &after).into()),
+            Err(ErrorCode::BadFeature) => Err(self.too_old(&leader, &after).into()),
             Err(error) => Err(Setback::Final(Failure::new(format!(
                 "the leader of {name} could not complete the change ({error}); see its log, then \
                  repeat the command"
@@ -177,39 +160,12 @@ impl Change<'_> {
         }
     }
 
-    /// Checks a change of a volume that lacks the feature `settings`.
-    fn check_enabling(&self, wanted: &Settings, leader: &Leader) -> Result<(), Failure> {
-        let name = self.reader.name();
-        if wanted.features & INCOMPAT_SETTINGS == 0 {
-            return Err(Failure::new(format!(
-                "{name} lacks the feature settings; upgrade all hosts, run {enable}, then repeat \
-                 the command",
-                enable = command!("outrider enable 0.2 {}", self.path)
-            )));
-        }
-        let mut old = Vec::new();
-        for server in servers::watch(self.reader, self.volume, Some(leader_slot(leader)))? {
-            if server.state != SlotState::Running {
-                continue;
-            }
-            let at = server.at;
-            let knows = connection::knows(self.volume, at, Kind::Configure).map_err(|why| {
-                let server = self.server(server.slot);
-                Failure::new(format!(
-                    "the version of {server} is unknown: {why}; make it reachable or stop it, then \
-                     repeat the command"
-                ))
-            })?;
-            old.extend((!knows).then_some(server.slot));
-        }
-        if old.is_empty() { Ok(()) } else { Err(self.too_old(&old, wanted)) }
-    }
-
-    fn too_old(&self, slots: &[Slot], wanted: &Settings) -> Failure {
+    /// The failure for a leader that lacks a wanted feature.
+    fn too_old(&self, leader: &Leader, wanted: &Settings) -> Failure {
         let known = self.before.map_or(0, |before| before.features);
-        let (reason, detail) = (Reason::TOO_OLD, wanted.features & !known);
-        let obstacle = |slot: &Slot| Obstacle { node: NodeId::Voter(*slot), reason, detail };
-        self.refusal(&slots.iter().map(obstacle).collect::<Vec<_>>(), &[])
+        let node = NodeId::Voter(leader_slot(leader));
+        let detail = wanted.features & !known;
+        self.refusal(&[Obstacle { node, reason: Reason::TOO_OLD, detail }], &[])
     }
 
     fn server(&self, slot: Slot) -> String {
@@ -251,15 +207,9 @@ fn leader_slot(leader: &Leader) -> Slot {
     Slot::new(leader.term.slot()).expect("the term is that of a verified quorum block")
 }
 
-/// The leader's settings; `None` if it is too old to have any.
-fn current_settings(connection: &mut AdminConnection<'_>) -> Result<Option<Settings>, String> {
-    // The first request completes the greeting.
-    connection.space()?;
-    if !connection.knows(Kind::GetSettings) {
-        return Ok(None);
-    }
+fn current_settings(connection: &mut AdminConnection<'_>) -> Result<Settings, String> {
     connection.request(&ClientRequest::GetSettings, |answer| match answer {
-        ServerAnswer::GetSettings(settings) => Some(Some(*settings)),
+        ServerAnswer::GetSettings(settings) => Some(*settings),
         _ => None,
     })
 }
@@ -297,18 +247,7 @@ fn explain(obstacle: &Obstacle) -> (String, String) {
     }
 }
 
-/// Enables the `wanted` features of a volume whose super block has those `found`.
-pub(crate) fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
-    // The super block has the feature `settings` before the leader does.
-    let add = |bits: u64| {
-        change(target, |current| {
-            let features = current.features | bits | found & INCOMPAT_SETTINGS;
-            Ok(Settings { features, ..*current })
-        })
-    };
-    if wanted & !found & INCOMPAT_SETTINGS == 0 || wanted == INCOMPAT_SETTINGS {
-        return add(wanted);
-    }
-    let before = add(INCOMPAT_SETTINGS)?.before;
-    Ok(Changed { before, ..add(wanted)? })
+/// Enables the `wanted` features.
+pub(crate) fn enable(target: &Target, wanted: u64) -> Result<Changed, Failure> {
+    change(target, |current| Ok(Settings { features: current.features | wanted, ..*current }))
 }

@@ -192,7 +192,7 @@ pub(super) fn exports_at(dir: &Path) -> Vec<Value> {
         let table = mounts().ok()?;
         let mount = containing_mount(&table, &resolve(&table, dir).ok()?)?;
         let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
-        let requester = Requester::open(pid).filter(Requester::takes_calls)?;
+        let requester = Requester::open(pid)?;
         requester.call(&Call::List { list: true }).ok()?.as_array().cloned()
     };
     list().unwrap_or_default()

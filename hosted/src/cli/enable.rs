@@ -8,28 +8,21 @@ use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
 use outrider_api::command;
-use outrider_core::format::features::{
-    Feature, INCOMPAT_CHECKSUMS, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
-};
+use outrider_core::format::features::{Feature, INCOMPAT_CHECKSUMS, INCOMPAT_QUOTAS};
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Enable a feature, or a set of them, while the volume is in use.
+/// Enable a feature while the volume is in use.
 ///
 /// Every mount and every running server must support the feature; the command names those that do
 /// not, and then changes nothing. A feature cannot be disabled, and versions without it refuse the
 /// volume from then on. If the volume has the feature already, the command succeeds.
-///
-/// The set 0.2 has all that version 0.2 has added, except for redundancy and quotas. Its feature
-/// acls needs outrider tune; the command says so if the volume lacks it. Of single features,
-/// settings must be the first.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The set 0.2, quotas, clones, snapshots, wire-encryption, or another feature that outrider
-    /// --version lists.
+    /// The feature: quotas, clones, snapshots, wire-encryption, checksums or metadata-quotas.
     #[arg(value_parser = features::parse)]
     feature: Feature,
     /// A path in a mount, or the block device or image file of a volume with a running server.
@@ -43,44 +36,38 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (volume, name) = (reader.volume()?, reader.name());
     let found = *volume.settings();
     let wanted = features::with_implied(wanted, found.features);
-    let offline = |names: &str| {
-        format!(
-            "{names} cannot be enabled while a volume is in use; unmount it everywhere, stop its \
-             servers, and run {tune}",
-            tune = command!("outrider tune -O {} {}", feature, reader.path())
-        )
-    };
-    // The leader completes an interrupted change. Without the feature `settings` there is none.
-    let is_settled = found.features & wanted == wanted && !(is_online && volume.has_settings());
     let Changed { before, after } = match is_online {
-        _ if is_settled => Changed { before: found, after: found },
-        true => settings::enable(&target, found.features, wanted & INCOMPAT_ONLINE)?,
-        false => return Err(Failure::new(offline(feature))),
+        // The leader completes an interrupted change.
+        true => settings::enable(&target, wanted)?,
+        false if found.features & wanted == wanted => Changed { before: found, after: found },
+        false => {
+            return Err(Failure::new(format!(
+                "{feature} cannot be enabled while a volume is in use; unmount it everywhere, stop \
+                 its servers, and run {tune}",
+                tune = command!("outrider tune -O {} {}", feature, reader.path())
+            )));
+        }
     };
-    let (new, missing) = (wanted & after.features & !before.features, wanted & !after.features);
+
+    let new = wanted & after.features & !before.features;
     if options.json {
         let value = json!({
             "device": target.device.display().to_string(),
             "feature": feature,
             "changed": new != 0,
             "features": features::names(after.features),
-            "missing": features::names(missing),
+            "missing": features::names(wanted & !after.features),
         });
         return output::show(&value, true);
     }
     let note = match new {
-        _ if new & INCOMPAT_JOURNALS != 0 => "; later mounts use the journals",
         _ if new & INCOMPAT_QUOTAS != 0 => "; outrider quota scan counts the existing files",
         INCOMPAT_CHECKSUMS => "; outrider checksums add -r protects the existing files",
         _ => "",
     };
-    let text = match (missing, new) {
-        (0, 0) => format!("{name}: {feature} is already enabled\n"),
-        (0, _) => format!("{name}: enabled {feature}{note}\n"),
-        _ => {
-            let missing = features::names(missing).join(", ");
-            format!("{name}: enabled {feature} without {missing}{note}\n{}\n", offline(&missing))
-        }
+    let text = match new {
+        0 => format!("{name}: {feature} is already enabled\n"),
+        _ => format!("{name}: enabled {feature}{note}\n"),
     };
     output::put(text.as_bytes())
 }

@@ -9,7 +9,7 @@
 mod owner;
 mod path;
 
-use super::reload::{Target, all_targets, is_of_version_0_3, target_at, target_of};
+use super::reload::{Target, all_targets, target_at, target_of};
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::failure::Failure;
 use crate::health::names::plain;
@@ -111,9 +111,6 @@ struct AddOptions {
     socket: PathBuf,
 }
 
-const OLD_MOUNT: &str = "the mount runs version 0.3, which lacks --serial, --no-space, --discard \
-                         and --sync-first-writes; run outrider reload";
-
 impl AddOptions {
     fn settings(&self) -> Settings {
         let AddOptions { ref serial, no_space, discard, sync_first_writes, .. } = *self;
@@ -125,34 +122,20 @@ impl AddOptions {
         Failure::new(format!("cannot export {}: {why}", self.file.display()))
     }
 
-    /// Whether the mount that has reported this export would ignore a setting.
-    fn is_too_new_for(&self, export: &Value) -> bool {
-        is_of_version_0_3(export) && self.settings().are_too_new_for_0_3()
-    }
-
-    /// Whether a reported export has these settings, as far as its version knows them and cannot
-    /// change them.
+    /// Whether a reported export has these settings, as far as it cannot change them.
     fn matches(&self, export: &Value) -> bool {
         let serial = self.serial.clone().unwrap_or_else(|| export["ino"].to_string());
         let wanted = Settings { serial: Some(serial), ..self.settings() };
-        let fits = |found: Settings| {
-            found.with_no_space(self.no_space) == wanted
-                && (can_change(export) || found.no_space == wanted.no_space)
-        };
+        let fits = |found: Settings| found.with_no_space(self.no_space) == wanted;
         export["read_only"] == self.read_only
             && export["shared"] == self.shared
-            && (is_of_version_0_3(export) || serde_json::from_value(export.clone()).is_ok_and(fits))
+            && serde_json::from_value(export.clone()).is_ok_and(fits)
     }
 
     fn apply_owner(&self) -> Result<(), Failure> {
         let applied = self.owner.map_or(Ok(()), |owner| owner.apply(&self.socket));
         applied.map_err(|error| system_error(&self.socket, "change the owner of", &error))
     }
-}
-
-/// Whether the mount that has reported this export knows [`Call::Change`].
-fn can_change(export: &Value) -> bool {
-    export.get("path").is_some()
 }
 
 fn parse_serial(text: &str) -> Result<String, String> {
@@ -177,12 +160,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 }
 
 fn requester((at, pid): &Target) -> Result<Requester, Failure> {
-    let why = match pid.and_then(Requester::open) {
-        Some(requester) if requester.takes_calls() => return Ok(requester),
-        Some(_) => "runs a version without exports; run outrider reload",
-        None => "has no process that this user can see; run this as root, outside containers",
-    };
-    Err(Failure::new(format!("the mount at {at} {why}")))
+    pid.and_then(Requester::open).ok_or_else(|| {
+        Failure::new(format!(
+            "the mount at {at} has no process that this user can see; run this as root, outside \
+             containers"
+        ))
+    })
 }
 
 /// The exports of a mount. One that this user cannot ask has none.
@@ -303,7 +286,7 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
                 && export["problem"].is_null()
                 && serde_json::from_value(export.clone())
                     .is_ok_and(|it: Settings| it.given_no_space() == options.no_space);
-            if can_change(&export) && !is_same {
+            if !is_same {
                 let change =
                     Call::Change { socket: name, new_path: path, no_space: options.no_space };
                 requester.call(&change).map_err(|why| options.refused(&why))?;
@@ -353,9 +336,7 @@ fn difference(
     (canonical, path): (&Path, Option<&ImagePath>),
 ) -> Result<Option<&'static str>, Failure> {
     let file = export["file"].as_str().unwrap_or_default();
-    if options.is_too_new_for(export) {
-        Err(options.refused(OLD_MOUNT))
-    } else if export["ino"] != ino.0 {
+    if export["ino"] != ino.0 {
         let had_name = file.trim_suffix(" (deleted)") == canonical.to_string_lossy();
         // An export whose path gives no image may get another.
         let is_unusable = !export["problem"].is_null();
@@ -407,13 +388,7 @@ fn listen(options: &AddOptions, name: &str) -> Result<UnixListener, Failure> {
 /// Passes an export to the mount. Only the answer shows whether the mount knows its settings.
 fn start(options: &AddOptions, requester: &Requester, spec: Spec) -> Result<(), Failure> {
     options.apply_owner()?;
-    let call = |call: Call| requester.call(&call).map_err(|why| options.refused(&why));
-    let socket = spec.socket.clone();
-    if options.is_too_new_for(&call(Call::Add(spec))?) {
-        call(Call::Remove { socket, force: true })?;
-        return Err(options.refused(OLD_MOUNT));
-    }
-    Ok(())
+    requester.call(&Call::Add(spec)).map(drop).map_err(|why| options.refused(&why))
 }
 
 fn remove(socket: &Path, force: bool, mounts: &[MountEntry]) -> Result<(), Failure> {

@@ -208,8 +208,7 @@ impl Freezer {
 
     fn judge(&self, token: u64, was_frozen: bool, report: &FreezeReport) -> Verdict {
         Err(match report.result {
-            // Both mean that it has held until some thaw. A leader of version 0.2 says `Done` to
-            // every later one too.
+            // Both mean that it has held until some thaw, which may be an earlier attempt of this one.
             FreezeResult::Done | FreezeResult::Interrupted if token == 0 => match was_frozen {
                 true => return Ok(()),
                 false => "the volume was already thawed".to_owned(),
@@ -225,10 +224,7 @@ impl Freezer {
             FreezeResult::NotFrozen if token != 0 => {
                 "the leader has changed, or its last freeze has another token".to_owned()
             }
-            FreezeResult::NotFrozen
-            | FreezeResult::AlreadyFrozen
-            | FreezeResult::Unsupported
-            | FreezeResult::Silent => {
+            FreezeResult::NotFrozen | FreezeResult::AlreadyFrozen | FreezeResult::Silent => {
                 "the volume was not frozen, or its leader has changed".to_owned()
             }
         })

@@ -4,12 +4,12 @@ use crate::failure::{Failure, USAGE};
 use crate::size::{self, NewSize};
 use crate::volume::address::GivenAddress;
 use crate::volume::exclusive::holders::device_number;
-use crate::volume::features::{Choice, SET_0_2};
+use crate::volume::features::Choice;
 use crate::volume::mkfs::{Config, create};
 use crate::volume::slot_writer::record_names;
 use clap::{ArgAction, Args};
 use outrider_core::format::address::Address;
-use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS};
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::quorum::LEASE_MS_MAX;
 use outrider_core::format::super_block::{
@@ -81,14 +81,10 @@ pub(crate) struct Options {
     #[arg(long)]
     no_redundancy: bool,
     /// Add or omit features, from left to right: NAME adds one, ^NAME omits one, and `none` omits
-    /// all. outrider --version lists them; every host must support those of the volume.
+    /// all optional ones. outrider --version lists them; every host must support those of the volume.
     #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = Choice::parse)]
     features: Vec<Choice>,
-    /// Start from the default features that every build of this version supports.
-    /// outrider enable and outrider tune add the others later.
-    #[arg(long, value_name = "VERSION", value_parser = ["0.1", "0.2", "0.3", "0.4"])]
-    compat: Option<String>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
 }
@@ -142,16 +138,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (label, force) = (options.label.map_or([0; 64], |label| label.0), options.force);
     // A file that cannot be examined is new, or fails when it is opened.
     let size = options.size.map(|size| size.applied_to(path.metadata().map_or(0, |it| it.len())));
-    let features = match options.compat.as_deref() {
-        None | Some("0.4") => INCOMPAT_DEFAULT,
-        // The first builds of version 0.1 support no feature.
-        Some("0.1") => 0,
-        Some(_) => SET_0_2.bit | INCOMPAT_REDUNDANCY,
-    };
     let omitted = options.no_redundancy.then_some(Choice::Without(INCOMPAT_REDUNDANCY));
     let choices = options.features.iter().copied().chain(omitted);
-    let features = choices.fold(features, |features, choice| choice.apply(features));
-    let voters = endpoints(&addresses, features)?;
+    let features = choices.fold(INCOMPAT_DEFAULT, |features, choice| choice.apply(features));
+    let voters = endpoints(&addresses);
     let config = Config { voters, limits, label, uuid: options.uuid, size, force, features };
     let (uuid, blocks) = create(path, &config)?;
     record_names(path, &addresses)?;
@@ -201,18 +191,9 @@ pub(crate) fn addresses(given: &[Voter]) -> Result<[Option<Address>; SLOTS], Fai
     Ok(addresses)
 }
 
-/// The endpoints for the super block of a volume with these features.
-pub(crate) fn endpoints(
-    addresses: &[Option<Address>; SLOTS],
-    features: u64,
-) -> Result<[Option<Endpoint>; SLOTS], Failure> {
-    match addresses.iter().flatten().find_map(|address| address.name) {
-        Some(name) if features & INCOMPAT_SETTINGS == 0 => Err(Failure {
-            status: USAGE,
-            what: format!("{name}: a host name needs -O settings; add that, or give a number"),
-        }),
-        Some(_) | None => Ok(addresses.map(|address| Some(address?.endpoint))),
-    }
+/// The endpoints for the super block.
+pub(crate) fn endpoints(addresses: &[Option<Address>; SLOTS]) -> [Option<Endpoint>; SLOTS] {
+    addresses.map(|address| Some(address?.endpoint))
 }
 
 /// The limits that apply to all nodes of the volume.

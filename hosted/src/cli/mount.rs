@@ -127,7 +127,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         Some(Ok(None)) | None => open(&DeviceReader::open(device)?)?,
     };
     if parsed.snapshots.top().is_some() && !parsed.serverless && !volume.has_snapshot_holds() {
-        let what = "-o snaproot needs the feature snapshot-holds; use outrider snapshot mount";
+        let what = "-o snaproot needs a volume that has had a hold; use outrider snapshot mount";
         return Err(Failure::new(what.to_owned()));
     }
     let failed = |error| system_error(dir, "mount at", &error);
@@ -227,7 +227,7 @@ fn already_mounted(
 /// this process. Its log filter is in the environment.
 fn resume(options: &Options) -> Result<(), Failure> {
     let Options { device, dir, background, .. } = options;
-    // A previous program of version 0.2 has not done this.
+    // A watchdog that restarts the mount has not done this.
     signals::defer().map_err(|error| system_error(dir, "mount at", &error))?;
     let inheritance = Inheritance::inherit()?;
     if *background && !inheritance.is_trial() {

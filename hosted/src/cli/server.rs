@@ -68,7 +68,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     logging: LogOptions,
     /// Run without a watchdog. A server that resumes after a pause may then send stale answers.
-    #[arg(long, alias = "no-witness")]
+    #[arg(long)]
     no_watchdog: bool,
     /// Serve beside other hosts although the device has a layer that keeps state, such as a thin
     /// volume. Use that only if this host serves the device to all others.

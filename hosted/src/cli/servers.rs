@@ -20,7 +20,6 @@ use outrider_api::command;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::Kind;
 use outrider_core::quorum::{ManualFence, Refusal, Slots};
 use outrider_core::server::ServerEvent;
 use outrider_hosted::platform::clock::Polling;
@@ -161,7 +160,6 @@ impl Servers {
     }
 
     fn add(&self, slot: Slot) -> Result<(), Failure> {
-        self.check_feature()?;
         if !Slots::of(&self.volume).contains(slot) {
             self.await_server(slot)?;
         }
@@ -179,30 +177,18 @@ impl Servers {
             rest => Ok(rest),
         };
         without(Slots::of(&self.volume))?;
-        self.check_feature()?;
         let refused = |refusal| self.explain(slot, refusal);
         match self.state(slot)? {
             SlotState::New | SlotState::Stopped => {}
             SlotState::Running => return Err(refused(Refusal::SlotInUse)),
             SlotState::Down | SlotState::Corrupt => {
                 let locks = lock_slot(device, &self.volume, slot, false)?;
-                let identity = locks.identity(device, &self.volume, fenced)?;
+                let identity = locks.identity(&self.volume, fenced)?;
                 register(device)?;
                 slot_writer::release(device, &self.volume, slot, identity)?.map_err(refused)?;
             }
         }
         self.report(slot, &self.change(without)?, ["removed slot", "has no server in slot"])
-    }
-
-    fn check_feature(&self) -> Result<(), Failure> {
-        let name = self.reader.name();
-        self.volume.has_settings().ok_or_else(|| {
-            Failure::new(format!(
-                "{name} lacks the feature settings; upgrade all hosts, run {enable}, then repeat \
-                 the command",
-                enable = command!("outrider enable 0.2 {}", self.reader.path())
-            ))
-        })
     }
 
     fn state(&self, slot: Slot) -> Result<SlotState, Failure> {
@@ -220,8 +206,9 @@ impl Servers {
             let is_running = self.state(slot)? == SlotState::Running;
             let why = match QuorumBlocks::read(reader)?.address(volume, slot).filter(|_| is_running)
             {
-                Some(at) => match connection::knows(volume, at.endpoint, Kind::Configure) {
-                    Ok(_) => return Ok(()),
+                Some(at) => match connection::is_compatible(volume, at.endpoint) {
+                    Ok(true) => return Ok(()),
+                    Ok(false) => return Err(Failure::new(connection::server_too_old())),
                     Err(why) => format!(
                         "the server of slot {slot} is not responding at {at}: {why}; restart it \
                          with an --address that the clients can reach"

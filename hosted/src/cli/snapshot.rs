@@ -130,9 +130,8 @@ enum Action {
     },
     /// Protect a snapshot from deletion.
     ///
-    /// A snapshot has one hold, which a later command can only extend. The first hold enables the
-    /// feature snapshot-holds, and version 0.4 refuses the volume from then on. The snapshots of
-    /// replicas and of the Kubernetes driver have their programs' holds, and take no other.
+    /// A snapshot has one hold, which a later command can only extend. The snapshots of replicas
+    /// and of the Kubernetes driver have their programs' holds, and take no other.
     Hold {
         #[command(flatten)]
         named: Named,
@@ -153,8 +152,7 @@ enum Action {
     ///
     /// Backup programs then recognize unchanged files. DIR shows the directory that PATH's mount
     /// shows: the whole volume, unless that has -o subdir. The mount holds the snapshot until
-    /// outrider umount, or until it has died and is evicted. This needs root, and enables the
-    /// feature snapshot-holds.
+    /// outrider umount, or until it has died and is evicted. This needs root.
     Mount {
         #[command(flatten)]
         place: Place,
@@ -269,7 +267,7 @@ fn delete(
         }
     }
 
-    // This is how version 0.5 retires a replica.
+    // A replica without a snapshot cannot be updated, so this retires it.
     let stays = |snapshot: &&Snapshot| is_ready(snapshot) && !old.contains(snapshot);
     for replica in old.iter().filter_map(kept_for) {
         if !all.iter().filter(stays).any(|snapshot| snapshot.spec.is_of_replica(replica)) {

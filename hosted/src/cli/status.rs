@@ -63,8 +63,7 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// quorum block is corrupt.
 ///
 /// The command ends within seconds even if the leader or a mount hangs. A standby does not
-/// publish its version, and version 0.1 does not report its features; outrider --version shows both
-/// on that host.
+/// publish its version; outrider --version shows it on that host.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -176,7 +175,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         has_snapshots: super_block.has_snapshots(),
         slowest_read,
         names: Names {
-            here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
+            here: host.into_iter().collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
             wait_paths,
             paths,
@@ -342,8 +341,8 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
             "blocks_free": space.blocks_free,
             "mounts": mounts.collect::<Vec<_>>(),
             "waits": waits.iter().map(|wait| show_wait(wait, names)).collect::<Vec<_>>(),
-            "health": health.as_ref().map(silence::value),
-            "bad_blocks": list.as_ref().map(bad_blocks::value),
+            "health": silence::value(health),
+            "bad_blocks": bad_blocks::value(list),
         });
         if let (Value::Object(value), Value::Object(more)) = (&mut value, more) {
             value.extend(more);

@@ -2,11 +2,10 @@
 
 use crate::admin::connection::Target;
 use crate::failure::Failure;
-use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::device::system_error;
 use crate::volume::replica::{self, Locked};
 use crate::{output, size};
 use clap::Args;
-use outrider_api::command;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use outrider_hosted::platform::disk::discard;
@@ -108,22 +107,11 @@ fn trim_replica(path: &Path, bytes: Range<u64>, minimum: u64) -> Result<u64, Fai
 
 fn explain(errno: Errno, at: &Path, device: &Path) -> Failure {
     let (dir, name) = (at.display(), device.display());
-    let lacks_feature = || {
-        let volume = DeviceReader::open(device).and_then(|reader| reader.volume());
-        volume.is_ok_and(|volume| !volume.has_settings())
-    };
     Failure::new(match errno {
         Errno::PERM => format!("only root may trim {dir}; use sudo"),
         Errno::ROFS => format!("{dir} is mounted read-only; trim through a writable mount"),
         Errno::BUSY => format!("{dir} is being trimmed already; wait for that to finish"),
         Errno::INVAL => format!("the range covers no block of {name}; see --offset and --length"),
-        Errno::NOTTY => format!("the process of {dir} is too old to trim; mount the volume again"),
-        Errno::OPNOTSUPP if lacks_feature() => {
-            format!(
-                "{name} lacks the feature settings; run {enable}",
-                enable = command!("outrider enable 0.2 {}", at)
-            )
-        }
         Errno::OPNOTSUPP => format!("{name} does not support discards; see lsblk --discard"),
         Errno::IO => {
             format!("cannot trim {dir}: I/O error; see outrider status and the system log")

@@ -14,7 +14,7 @@ use clap::Args;
 use outrider_api::command;
 use outrider_core::format::address::Address;
 use outrider_core::format::features::{
-    Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY,
+    Feature, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS,
 };
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::{Changes, Super};
@@ -54,14 +54,6 @@ pub(crate) struct Options {
     /// timeout if that is longer.
     #[arg(long, value_name = "MS", value_parser = parse_time)]
     io_lifetime_ms: Option<u32>,
-    /// Enable the feature `acls`: access control lists and chattr attributes. New volumes have it.
-    /// Every host must support it: see outrider --version.
-    #[arg(long)]
-    acls: bool,
-    /// Enable the feature `journals`, with which fsync needs no server. New volumes have it. Every
-    /// host must support it: see outrider --version.
-    #[arg(long)]
-    journals: bool,
     /// Enable the feature `quotas`. Run outrider quota scan afterwards, to count the existing
     /// files. Every host must support it: see outrider --version.
     #[arg(long)]
@@ -119,12 +111,7 @@ fn parse_time(text: &str) -> Result<u32, String> {
 impl Options {
     /// The features to enable.
     fn features(&self) -> u64 {
-        let flags = [
-            (self.acls, INCOMPAT_ACLS),
-            (self.journals, INCOMPAT_JOURNALS),
-            (self.quotas, INCOMPAT_QUOTAS),
-            (self.redundancy, INCOMPAT_REDUNDANCY),
-        ];
+        let flags = [(self.quotas, INCOMPAT_QUOTAS), (self.redundancy, INCOMPAT_REDUNDANCY)];
         let flags = flags.into_iter().filter_map(|(is_set, bit)| is_set.then_some(bit));
         flags.chain(self.features.iter().map(|feature| feature.bit)).fold(0, |all, bit| all | bit)
     }
@@ -194,7 +181,13 @@ fn changes(
     found: &Super,
 ) -> Result<Changes, Failure> {
     let enabled = found.settings().features | options.features();
-    let voters = addresses.map(|addresses| mkfs::endpoints(addresses, enabled)).transpose()?;
+    let has_name = addresses.into_iter().flatten().flatten().any(|address| address.name.is_some());
+    if has_name && enabled & INCOMPAT_SETTINGS == 0 {
+        // The quorum blocks of such a volume have no room for a name.
+        return Err(features::unconverted(&options.device));
+    }
+
+    let voters = addresses.map(mkfs::endpoints);
     let Options { lease_ms, recovery_ms, io_lifetime_ms, .. } = *options;
     let label = options.label.map(|label| label.0);
     let features = features::with_implied(options.features(), found.settings().features)

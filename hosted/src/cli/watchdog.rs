@@ -25,7 +25,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 0)]
     fsid: u64,
     /// Time after the mount's exit by which the kernel's dentries and attributes have expired.
-    #[arg(long, alias = "believed-ms", value_name = "MS", default_value_t = 0)]
+    #[arg(long, value_name = "MS", default_value_t = 0)]
     cache_expiry_ms: u64,
     /// Process id of the parent.
     pid: u32,

@@ -6,8 +6,7 @@
 //!
 //! # Invariants
 //!
-//! * An incident is repeated until a leader has it. A leader of version 0.5 keeps none, so it then
-//!   waits for a newer one.
+//! * An incident is repeated until a leader has it.
 //! * A fault that goes on costs the leader one write of the health block in each [`PAUSE`].
 
 use crate::admin::connection::{self, VerifiedLeader};
@@ -20,7 +19,6 @@ use outrider_hosted::sys::fault::OUTBOX;
 use outrider_hosted::sys::log;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -31,9 +29,6 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest delay of an exit or a reload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The last leader that was asked keeps no incidents.
-static IS_LEADER_OLD: AtomicBool = AtomicBool::new(false);
 
 /// Starts the thread. `connected` returns the leader with which this process has a session.
 pub(crate) fn start(
@@ -46,13 +41,9 @@ pub(crate) fn start(
     Ok(())
 }
 
-/// Waits a while for the leader to get all incidents. Returns whether a loss is left that a leader
-/// could keep.
+/// Waits a while for the leader to get all incidents. Returns whether a loss is left.
 pub(crate) fn has_unreported_loss() -> bool {
-    let is_leader_old = || IS_LEADER_OLD.load(Ordering::SeqCst);
-    !is_leader_old()
-        && OUTBOX.flush(FLUSH_TIMEOUT).iter().any(|incident| incident.is_loss())
-        && !is_leader_old()
+    OUTBOX.flush(FLUSH_TIMEOUT).iter().any(|incident| incident.is_loss())
 }
 
 /// Called before the process exits.
@@ -76,9 +67,8 @@ impl Reporter {
                 connected().map(VerifiedLeader::of_session).map_or_else(|| self.find(), Ok);
             let request = ClientRequest::ReportIncident(&incident);
             let sent = leader.and_then(|leader| incidents::send(&self.volume, &leader, &request));
-            IS_LEADER_OLD.store(sent == Ok(None), Ordering::SeqCst);
 
-            if sent == Ok(Some(Ok(()))) {
+            if sent == Ok(Ok(())) {
                 OUTBOX.on_sent();
                 retry = RETRY_MIN;
                 OUTBOX.pause(if OUTBOX.has_loss() { RETRY_MIN } else { PAUSE });

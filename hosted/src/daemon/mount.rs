@@ -33,6 +33,7 @@ pub(crate) mod inheritance;
 mod losses;
 mod memory;
 mod messages;
+mod old_release;
 mod phases;
 mod predecessors;
 mod program;
@@ -215,7 +216,7 @@ pub(crate) fn run_checked(
     }
     if !options.serverless && options.verify {
         let node = node.clone();
-        let update = move |entries: &_| _ = node.with(|client, _| client.withhold(entries));
+        let update = move |entries: &_| node.with(|client, _| client.withhold(entries));
         super::withheld::follow(device, update).map_err(failed)?;
     }
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;

@@ -132,7 +132,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let _exclusive = hold(device, &volume)?;
     let slot_locks = setup::lock_slot(device, &volume, slot, config.embedded)?;
     let lifetime = IoLifetime::of(device, &volume);
-    let identity = slot_locks.identity(device, &volume, config.fenced)?;
+    let identity = slot_locks.identity(&volume, config.fenced)?;
     let node_config = setup::node_config(config, &volume, address, identity, &lifetime)?;
     lifetime.log(device, slot);
     device_number(device).into_iter().for_each(requirements::warn);

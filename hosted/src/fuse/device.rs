@@ -347,11 +347,11 @@ impl Mount {
         let mut mount = Mount::assemble(fd, point, sync_page, options, relatime)?;
 
         let locks = if options.file_locks { LOCKS } else { 0 };
-        let acls = if options.acls { init::POSIX_ACL } else { 0 };
         let idmap = if options.idmap { init::ALLOW_IDMAP } else { 0 };
         let reads_pages = options.caching == Caching::ReadThrough;
         let pages = if reads_pages { init::AUTO_INVAL_DATA } else { 0 };
-        let agreed = negotiate_init(&mount.device, WANTED | pages | locks | acls | idmap)?;
+        let wanted = WANTED | init::POSIX_ACL | pages | locks | idmap;
+        let agreed = negotiate_init(&mount.device, wanted)?;
         if agreed & idmap != idmap {
             let what = "-o idmap needs Linux 6.12 or later; mount without it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));

@@ -92,8 +92,6 @@ pub struct Options {
     pub contexts: Vec<String>,
     /// flock(2) and fcntl(2) locks reach the mount instead of being local to the kernel.
     pub file_locks: bool,
-    /// Files have ACLs, which the kernel enforces.
-    pub acls: bool,
     /// Id-mapped mounts of it are allowed.
     pub idmap: bool,
     /// Page cache use of files that are opened read-only.
@@ -130,7 +128,6 @@ impl Default for Options {
             mount_id: 0,
             contexts: Vec::new(),
             file_locks: false,
-            acls: false,
             idmap: false,
             caching: Caching::DropAndBypass,
             caches_mutable_files: false,

@@ -16,7 +16,6 @@ use outrider_api::plural::plural;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
-use outrider_core::format::incident::IncidentKind;
 use outrider_repair::read::walk::Tree;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -45,7 +44,7 @@ fn first_of(blocks: &[&BadBlock]) -> Option<String> {
 
 /// The lost blocks in the leader's list, or the errors of the last scrub.
 pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let Some(list) = &answer.bad_blocks else { return Vec::new() };
+    let list = &answer.bad_blocks;
     let device = observations.device;
 
     let lost = list.blocks.iter().filter(|bad| !bad.is_recovered);
@@ -83,26 +82,13 @@ pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Ve
             plural(errors, "error"),
             check = command!("outrider check {}", device)
         ));
-    } else if answer.stored_health.is_none() && is_stored_as_lost(observations) {
-        problems.push(format!(
-            "an earlier leader has stored that metadata is lost, which this version of the leader \
-             cannot check; upgrade the servers, or {}",
-            repair(device)
-        ));
     }
     problems
 }
 
-/// Whether the health block has lost metadata that no later scrub has looked for.
-fn is_stored_as_lost(observations: &Observations<'_>) -> bool {
-    let kinds = [IncidentKind::LostMetadata, IncidentKind::ScrubErrors];
-    let mut stored = kinds.into_iter().filter_map(|kind| observations.health.incidents.find(kind));
-    stored.any(|incident| incident.last_ms >= observations.stored.scrubbed_ms)
-}
-
 /// The recoverable blocks in the leader's list.
 pub(super) fn healing(answer: &LeaderStatus) -> Option<String> {
-    let listed = answer.bad_blocks.as_ref()?.blocks.iter();
+    let listed = answer.bad_blocks.blocks.iter();
     let blocks = first_of(&listed.filter(|bad| bad.is_recovered).collect::<Vec<_>>())?;
     Some(format!(
         "{blocks}. Nothing is lost, and the leader is rewriting the contents; check the device's \
@@ -112,7 +98,7 @@ pub(super) fn healing(answer: &LeaderStatus) -> Option<String> {
 
 /// Reports that the leader's list is incomplete.
 pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
-    let list = answer.bad_blocks.as_ref()?;
+    let list = &answer.bad_blocks;
     (list.summary.overflow.get() > 0 && !list.blocks.is_empty()).then(|| {
         format!(
             "the leader had no room for more bad blocks; `{check}` lists all",
@@ -121,11 +107,11 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
     })
 }
 
-/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: a leader
-/// of version 0.4 may have known of one.
+/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: the volume
+/// may be older than its admin block.
 pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let stored_ms = observations.stored.scrubbed_ms;
-    let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0).max(stored_ms);
+    let last_ms = answer.bad_blocks.scrubbed_ms().unwrap_or(0).max(stored_ms);
     let age = match Age::of_ms(last_ms, observations.clock_ms) {
         Age::Past(age) if stored_ms == 0 => {
             age.min(Duration::from_millis(answer.status.leading_ms))
@@ -186,9 +172,7 @@ pub(crate) fn unservable(device: &str, volume: &Volume) -> Option<String> {
 
 /// All listed blocks if there are several, and the last scrub.
 pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> String {
-    let Some(list) = &answer.bad_blocks else {
-        return "\nBad blocks and last scrub: unknown to this version of the leader.\n".to_owned();
-    };
+    let list = &answer.bad_blocks;
     let mut text = "\n".to_owned();
     if list.blocks.len() > 1 {
         for bad in &list.blocks {

@@ -214,7 +214,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Run `outrider thaw`.",
         alert: Alert::AfterMinutes(5),
         check: WithLeader(|seen, leader| {
-            Vec::from_iter(leader.health.and_then(|health| silence::frozen(seen.device, &health)))
+            Vec::from_iter(silence::frozen(seen.device, &leader.health))
         }),
     },
     Condition {
@@ -223,9 +223,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "The network link of the leader is down.",
         remedy: "Check its cable and its switch port.",
         alert: Alert::AfterMinutes(1),
-        check: WithLeader(|_, leader| {
-            Vec::from_iter(leader.health.as_ref().and_then(silence::link_down))
-        }),
+        check: WithLeader(|_, leader| Vec::from_iter(silence::link_down(&leader.health))),
     },
     Condition {
         name: "lock-wait",
@@ -313,9 +311,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "A client was evicted within the last minute.",
         remedy: "Check the programs on its host, which have lost their unsynced changes.",
         alert: Alert::Basic("OutriderEviction"),
-        check: WithLeader(|_, leader| {
-            Vec::from_iter(leader.health.as_ref().and_then(silence::recent_eviction))
-        }),
+        check: WithLeader(|_, leader| Vec::from_iter(silence::recent_eviction(&leader.health))),
     },
     Condition {
         name: "slow-device",

@@ -30,8 +30,7 @@ pub(crate) struct Evidence {
 
 impl Evidence {
     pub(crate) fn read(device: &Path, volume: &Volume, leader: Option<&LeaderStatus>) -> Evidence {
-        let health =
-            incidents::newest(volume, leader.and_then(|leader| leader.stored_health.as_ref()));
+        let health = incidents::newest(volume, leader.map(|leader| &leader.stored_health));
         let retained =
             leader.map_or(Ok(Vec::new()), |leader| Retained::read(volume, &leader.clients));
         let shortage = leader.map_or(Ok(None), |leader| leader.shortage(volume));

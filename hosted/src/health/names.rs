@@ -23,10 +23,10 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// The leader's version. From version 0.2 on, it lists itself under client ID 0.
+    /// The leader's version. It lists itself under client ID 0.
     pub(crate) fn leader_version(&self) -> Version {
         let own = self.client_infos.iter().find(|info| info.client.get() == 0);
-        own.map_or(Version::Unreported, Version::of)
+        own.map_or(Version::Unknown, Version::of)
     }
 
     /// A client's version.

@@ -1,7 +1,7 @@
 //! The problems of a volume's replicas, as the source sees them.
 //!
-//! The volume remembers each replica and its last update. A replica that only a program of version
-//! 0.5 has served is known by its snapshots, and is as old as the oldest. See
+//! The volume remembers each replica and its last update. A replica without such a record
+//! is known by its snapshots, and is as old as the oldest. See
 //! `docs/protect/replicas.md`.
 
 use super::names::duration;
@@ -52,9 +52,7 @@ fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
         Progress { name, time_s: oldest.spec.time_s, has_state: true, oldest: Some(oldest) }
     }));
 
-    // An old leader does not keep what the volume remembers up to date.
-    let is_current = seen.leader.is_ok_and(|leader| leader.stored_health.is_some());
-    if is_current {
+    if seen.leader.is_ok() {
         for (name, known) in seen.health.replicas() {
             let listed = all.iter().position(|replica| replica.name == name);
             let oldest = listed.and_then(|at| all.remove(at).oldest);

@@ -9,8 +9,6 @@ use outrider_core::format::wire::message::{ClientInfo, Program};
 pub(crate) enum Version {
     /// The node has reported its program.
     Reported(Program),
-    /// The node has responded without a version, so it runs version 0.1.
-    Unreported,
     /// No information about the node is available.
     Unknown,
 }
@@ -18,7 +16,7 @@ pub(crate) enum Version {
 impl Version {
     /// The version of the node that sent this information.
     pub(crate) fn of(info: &ClientInfo) -> Version {
-        info.program().map_or(Version::Unreported, Version::Reported)
+        info.program().map_or(Version::Unknown, Version::Reported)
     }
 
     /// The version number, if it is known.
@@ -27,16 +25,15 @@ impl Version {
             Version::Reported(Program { version: [major, minor, patch], .. }) => {
                 Some(format!("{major}.{minor}.{patch}"))
             }
-            Version::Unreported => Some("0.1".to_owned()),
             Version::Unknown => None,
         }
     }
 
-    /// The names of the supported features, if known. They vary between builds of version 0.1.
+    /// The names of the supported features, if known.
     pub(crate) fn features(self) -> Option<Vec<String>> {
         match self {
             Version::Reported(program) => Some(features::names(program.incompat)),
-            Version::Unreported | Version::Unknown => None,
+            Version::Unknown => None,
         }
     }
 
@@ -44,7 +41,7 @@ impl Version {
     pub(crate) fn cells(self) -> [String; 2] {
         let features = match self {
             Version::Reported(program) => Some(supported(program.incompat)),
-            Version::Unreported | Version::Unknown => None,
+            Version::Unknown => None,
         };
         [self.number(), features].map(|cell| cell.unwrap_or_else(|| "unknown".to_owned()))
     }
@@ -62,17 +59,15 @@ mod tests {
     use zerocopy::FromZeros;
 
     #[test]
-    fn versions_of_mixed_cluster_are_shown() {
+    fn reported_versions_are_shown() {
         // A node reports only the numbers of its version.
         let current = [env!("CARGO_PKG_VERSION").split('-').next().unwrap(), "all"];
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
         let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };
-        let old = ClientInfo { client: 2.into(), ..ClientInfo::new_zeroed() };
-        let mut names = Names { client_infos: vec![new, old], ..Names::default() };
+        let mut names = Names { client_infos: vec![new], ..Names::default() };
         assert_eq!(names.client_version(&client(1)).cells(), current);
-        assert_eq!(names.client_version(&client(2)).cells(), ["0.1", "unknown"]);
         assert_eq!(names.client_version(&client(3)).cells(), ["unknown", "unknown"]);
-        assert_eq!(names.leader_version().cells(), ["0.1", "unknown"]);
+        assert_eq!(names.leader_version().cells(), ["unknown", "unknown"]);
         names.client_infos.insert(0, ClientInfo::new(b"", b"", 0));
         assert_eq!(names.leader_version().cells(), current);
     }

@@ -43,7 +43,7 @@ impl WaitPaths {
             let ino = if let Ok(Scope::Inode(ino)) = scope(wait) {
                 ino
             } else {
-                let locks = &reports.get(&client)?.as_ref().ok()?.locks;
+                let locks = &reports.get(&client)?.as_ref()?.locks;
                 Ino(locks.iter().find(|lock| lock.name == wait.name)?.ino.get())
             };
             Some(((client, wait.name), paths.of(ino)?))

@@ -367,13 +367,10 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_option_accepts_both_names() {
-        for (list, expected) in
-            [("", true), ("nowatchdog", false), ("nowitness", false), ("nowitness,watchdog", true)]
-        {
+    fn last_watchdog_option_counts() {
+        for (list, expected) in [("", true), ("nowatchdog", false), ("nowatchdog,watchdog", true)] {
             assert_eq!(parse(list).unwrap().watchdog, expected, "{list}");
         }
-        assert!(parse(&["nowatchdog", "witness"].join(",")).unwrap().watchdog);
     }
 
     #[test]

@@ -34,7 +34,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 
-/// The most descriptors that Linux passes in one message. Versions up to 0.3 receive 64.
+/// The most descriptors that Linux passes in one message.
 const FILES_MAX: usize = 253;
 /// The key of the object that stands for a descriptor in serde. Its value is an index in `FILES`.
 const PLACEHOLDER: &str = "$descriptor";

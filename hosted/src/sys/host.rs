@@ -10,7 +10,6 @@
 //!   of that id, the volume's key, and the hardware id if there is one, which a hypervisor changes
 //!   for each copy of a virtual machine. Copies without a hardware id must not share a machine id
 //!   (`systemd-machine-id-setup`); containers that share one must share the network namespace.
-//! * Early 0.1 builds omit the hardware id. Such names are recognised: [`legacy_host_id`].
 //! * A machine without an id is named after its boot. After a reboot an operator has to confirm
 //!   that a server which did not shut down cleanly can no longer write.
 
@@ -100,12 +99,6 @@ fn hardware_id() -> Option<[u8; 16]> {
 pub fn clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// This host's name without the hardware id, as early 0.1 builds record it.
-#[must_use]
-pub fn legacy_host_id(volume: &Super) -> Option<HostId> {
-    Some(name(volume, machine_id()?, None))
 }
 
 fn machine_id() -> Option<[u8; 16]> {
@@ -278,7 +271,7 @@ mod tests {
         let name = |hardware| name(&volume, [1; 16], hardware);
         assert_ne!(name(Some([2; 16])), name(Some([3; 16])));
         assert_ne!(name(Some([2; 16])), name(None));
-        // The name in early 0.1 builds.
+        // Stored volumes have such names of machines without a hardware id.
         assert_eq!(name(None), HostId(volume.digest(b"outrider host", &[1; 16])));
     }
 

@@ -9,11 +9,12 @@
 //! # Invariants
 //!
 //! * A field's name is its key, and never changes.
-//! * A missing key is an error, unless a release omits it. A plain `Option` may be missing; one
+//! * A missing key is an error, unless the release before omits it. A plain `Option` may be missing; one
 //!   with `Option::deserialize` may only be null.
 //! * Unknown keys are ignored. So a key can be added without a new [`VERSION`] if ignoring it is
-//!   harmless, and needs a default that means what earlier releases did.
-//! * Later releases read every [`VERSION`] that an earlier one writes.
+//!   harmless, and needs a default that means what that release did.
+//! * A release reads the [`VERSION`] of the one before. It writes a higher one, so that no mount is
+//!   reloaded into an earlier release.
 
 use super::bundle::{Bundle, Fd, Slot};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,9 @@ use std::io;
 use std::path::PathBuf;
 
 /// The version of the format.
-pub const VERSION: u64 = 1;
+pub const VERSION: u64 = 2;
+/// The version that the release before writes.
+const PREVIOUS_VERSION: u64 = 1;
 
 /// Why a process runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +77,7 @@ impl Header {
             version: u64,
         }
         match bundle.parse::<Versioned>()?.version {
-            VERSION => bundle.parse(),
+            PREVIOUS_VERSION | VERSION => bundle.parse(),
             version => Err(io::Error::other(format!(
                 "its state has format {version}, which this version cannot read"
             ))),
@@ -177,9 +180,6 @@ pub struct Fallback {
 pub struct Previous {
     /// Its file.
     pub previous: Fd,
-    /// It can be started with shutdown signals blocked. Early 0.2 cannot, and omits this.
-    #[serde(default)]
-    pub previous_defers_signals: bool,
 }
 
 /// What a process needs to take over after a crash.
@@ -238,7 +238,7 @@ pub struct MountPoint {
     /// `major:minor` of the file system.
     #[serde(with = "os_string")]
     pub device_number: OsString,
-    /// Its id, if that is known. Version 0.2 omits this.
+    /// Its id, if that is known.
     pub mount_table_id: Option<u32>,
     /// It was mounted by fusermount3.
     pub by_helper: bool,
@@ -268,7 +268,7 @@ pub struct Server {
     pub server_output: Option<Fd>,
 }
 
-/// The exported disks. Version 0.2 has none, and omits both keys.
+/// The exported disks. Without any, both keys may be missing.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Disks {
     /// Their number.

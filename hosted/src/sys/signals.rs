@@ -201,7 +201,7 @@ pub fn deferred<T>(act: impl FnOnce() -> T) -> io::Result<T> {
 /// # Errors
 ///
 /// If the system refuses.
-pub fn undeferred<T>(act: impl FnOnce() -> T) -> io::Result<T> {
+fn undeferred<T>(act: impl FnOnce() -> T) -> io::Result<T> {
     undefer()?;
     let result = act();
     defer().map(|()| result)

@@ -1,38 +1,56 @@
-//! Names of a volume's incompatible features, and of the sets in which versions have added them.
+//! Names of a volume's incompatible features, and the refusal of a volume that lacks required ones.
 
+use crate::failure::Failure;
+use outrider_api::command;
 use outrider_core::format::features::{
-    FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CLONES, INCOMPAT_DECLARATIONS,
-    INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN,
-    INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
+    CONVERSION_ADVICE, FEATURES, Feature, IMPLIED, INCOMPAT_CLONES, INCOMPAT_DEFAULT,
+    INCOMPAT_METADATA_QUOTAS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_REQUIRED,
+    INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
 };
+use outrider_core::format::super_block::Super;
+use std::path::Path;
 
-/// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
-/// is, and its `bit` has all of its members.
-pub(crate) const SET_0_2: Feature = Feature {
-    bit: INCOMPAT_ACLS
-        | INCOMPAT_JOURNALS
-        | INCOMPAT_SETTINGS
-        | INCOMPAT_DECLARATIONS
-        | INCOMPAT_ARCHIVE
-        | INCOMPAT_INODE_LOCKS,
-    name: "0.2",
-    is_online: true,
-    is_default: true,
-};
+/// The required features, under the number of the release whose format first had them all. The set
+/// is accepted wherever a feature is.
+const REQUIRED: Feature =
+    Feature { bit: INCOMPAT_REQUIRED, name: "0.2", is_online: false, is_default: true };
+
+/// Fails for a volume that must be converted before it is served or mounted.
+pub(crate) fn require(device: &Path, volume: &Super) -> Result<(), Failure> {
+    if volume.needs_conversion() { Err(unconverted(device)) } else { Ok(()) }
+}
+
+/// The refusal of such a volume, with the command that converts it.
+pub(crate) fn unconverted(device: &Path) -> Failure {
+    let convert = command!("outrider tune -O 0.2 {}", device);
+    Failure::new(format!("{} {CONVERSION_ADVICE} {convert}", device.display()))
+}
+
+/// All features that have a name.
+fn all() -> impl Iterator<Item = Feature> {
+    let implied = IMPLIED.iter().map(|&(bit, name)| Feature {
+        bit,
+        name,
+        is_online: bit & INCOMPAT_ONLINE != 0,
+        is_default: bit & INCOMPAT_DEFAULT != 0,
+    });
+    FEATURES.iter().copied().chain(implied)
+}
 
 /// The names of the features in `incompat`. A feature of a newer version is named `bitN`.
 pub(crate) fn names(incompat: u64) -> Vec<String> {
-    let name = |bit: u32| match FEATURES.iter().find(|feature| feature.bit == 1 << bit) {
+    let name = |bit: u32| match all().find(|feature| feature.bit == 1 << bit) {
         Some(feature) => feature.name.to_owned(),
         None => format!("bit{bit}"),
     };
     (0..u64::BITS).filter(|bit| incompat & (1 << bit) != 0).map(name).collect()
 }
 
-/// The same in few words: the newest whole set, and the features beyond it. The set 0.1 is empty.
+/// The same in few words: the format, and the optional features.
 pub(crate) fn summary(incompat: u64) -> String {
-    let (set, rest) = match incompat & SET_0_2.bit == SET_0_2.bit {
-        true => (SET_0_2.name, incompat & !SET_0_2.bit),
+    let incompat = incompat & !INCOMPAT_SNAPSHOT_HOLDS;
+    let (set, rest) = match incompat & REQUIRED.bit == REQUIRED.bit {
+        true => (REQUIRED.name, incompat & !REQUIRED.bit),
         false => ("0.1", incompat),
     };
     [vec![set.to_owned()], names(rest)].concat().join(",")
@@ -44,7 +62,7 @@ pub(crate) fn describe(incompat: u64) -> String {
         return format!("features {}", summary(incompat));
     }
 
-    match names(incompat & !INCOMPAT_DEFAULT).as_slice() {
+    match names(incompat & !(INCOMPAT_DEFAULT | INCOMPAT_SNAPSHOT_HOLDS)).as_slice() {
         [] => "with the default features".to_owned(),
         [only] => format!("with the default features, plus {only}"),
         [others @ .., last] => {
@@ -62,19 +80,20 @@ pub(crate) fn parse(name: &str) -> Result<Feature, String> {
 
 /// The features to add for a request of `wanted`, on a volume that has `present`.
 ///
-/// New quotas come with `metadata-quotas`, because without it one user can fill the volume. A
-/// volume that has quotas already stays as it is, so that a repeated command changes nothing.
+/// New quotas come with `metadata-quotas`, because without it one user can fill the volume. New
+/// snapshots come with holds. A volume that has either already stays as it is, so that a repeated
+/// command changes nothing.
 pub(crate) fn with_implied(wanted: u64, present: u64) -> u64 {
-    let adds_quotas = wanted & !present & INCOMPAT_QUOTAS != 0;
-    if adds_quotas { wanted | INCOMPAT_METADATA_QUOTAS } else { wanted }
+    let implied = |by: u64, bit: u64| if wanted & !present & by != 0 { bit } else { 0 };
+    wanted
+        | implied(INCOMPAT_QUOTAS, INCOMPAT_METADATA_QUOTAS)
+        | implied(INCOMPAT_SNAPSHOTS, INCOMPAT_SNAPSHOT_HOLDS)
 }
 
 fn find(name: &str) -> Result<Feature, String> {
-    let found = FEATURES.iter().chain([&SET_0_2]).find(|feature| feature.name == name);
-    found.copied().ok_or_else(|| {
-        let (all, members) = (summary(INCOMPAT_KNOWN), names(SET_0_2.bit).join(", "));
-        let all = all.replace(',', ", ");
-        format!("unknown feature {name:?}; the features are {all}; the set 0.2 has {members}")
+    all().chain([REQUIRED]).find(|feature| feature.name == name).ok_or_else(|| {
+        let optional = Vec::from_iter(FEATURES.iter().map(|feature| feature.name));
+        format!("unknown feature {name:?}; the features are {}", optional.join(", "))
     })
 }
 
@@ -83,16 +102,19 @@ fn find(name: &str) -> Result<Feature, String> {
 pub(crate) enum Choice {
     /// `NAME`.
     With(u64),
-    /// `^NAME`, or `none` for all.
+    /// `^NAME`, or `none` for all that are optional.
     Without(u64),
 }
 
 impl Choice {
     pub(crate) fn parse(text: &str) -> Result<Choice, String> {
         match text.strip_prefix('^') {
-            None if text == "none" => Ok(Choice::Without(u64::MAX)),
+            None if text == "none" => Ok(Choice::Without(!INCOMPAT_REQUIRED)),
             None => parse(text).map(|feature| Choice::With(feature.bit)),
-            Some(name) => find(name).map(|feature| Choice::Without(feature.bit)),
+            Some(name) => match find(name)?.bit {
+                bit if bit & INCOMPAT_REQUIRED != 0 => Err(format!("every volume needs {name}")),
+                bit => Ok(Choice::Without(bit)),
+            },
         }
     }
 
@@ -103,7 +125,9 @@ impl Choice {
             Choice::Without(INCOMPAT_QUOTAS) => {
                 features & !(INCOMPAT_QUOTAS | INCOMPAT_METADATA_QUOTAS)
             }
-            Choice::Without(INCOMPAT_CLONES) => features & !(INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS),
+            Choice::Without(bit @ (INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS)) => {
+                features & !(bit | INCOMPAT_SNAPSHOTS | INCOMPAT_SNAPSHOT_HOLDS)
+            }
             Choice::Without(bits) => features & !bits,
         }
     }
@@ -122,11 +146,19 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_never_come_without_clones() {
+    fn snapshots_come_with_clones_and_holds() {
         let apply = |bits, text| Choice::parse(text).unwrap().apply(bits);
         let both = apply(0, "snapshots");
-        assert_eq!(names(both), ["clones", "snapshots"]);
+        assert_eq!(names(both), ["clones", "snapshots", "snapshot-holds"]);
         assert_eq!([apply(both, "^snapshots"), apply(both, "^clones")], [apply(0, "clones"), 0]);
+    }
+
+    #[test]
+    fn required_features_cannot_be_omitted() {
+        assert_eq!(summary(Choice::parse("none").unwrap().apply(INCOMPAT_KNOWN)), "0.2");
+        for text in ["^journals", "^0.2"] {
+            assert!(Choice::parse(text).unwrap_err().starts_with("every volume needs"));
+        }
     }
 
     #[test]
@@ -155,8 +187,7 @@ mod tests {
     fn whole_set_is_shown_by_its_name() {
         assert_eq!(
             summary(INCOMPAT_KNOWN),
-            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas,\
-             snapshot-holds"
+            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas"
         );
         assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
         assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);

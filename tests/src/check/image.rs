@@ -5,8 +5,7 @@ use crate::sim::region::Region;
 use outrider_core::arena::Arena;
 use outrider_core::check::{Check, Finding, Id};
 use outrider_core::format::find_settings::{Roots, find_settings};
-use outrider_core::format::layout::SUPER_BLKNO;
-use outrider_core::format::super_block::{Super, Unverified};
+use outrider_core::format::super_block::Super;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant};
 
@@ -20,11 +19,6 @@ pub fn amended(image: &DiskImage, volume: &Super) -> Super {
         block.0 = image.block(blkno.0).0;
         true
     };
-    // Only the feature `settings` is enabled by rewriting the super block.
-    let enabled = volume.with_settings_enabled();
-    let stored = Unverified::new(image.block(SUPER_BLKNO.0)).verify(SUPER_BLKNO, image.blocks());
-    let is_enabled = !volume.has_settings() && stored.is_ok_and(|it| it.has_settings());
-    let volume = if is_enabled { &enabled } else { volume };
     let mut buffer = Block::ZERO;
     let settings = find_settings(volume, image.blocks(), Roots::All, &mut buffer, &mut read);
     volume.with_settings(settings.as_ref())

@@ -14,7 +14,7 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::btree::Node;
-use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
+use outrider_core::format::layout::spare_blkno;
 use outrider_core::format::records::{OwnerKind, QuarantineKey};
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::server::Server;
@@ -84,13 +84,7 @@ impl Checker for SettingsChecker {
         if voter.device_blocks().is_some_and(|device| device < settings.blocks) {
             return Err(format!("{host} serves a volume that is larger than its device"));
         }
-        let stored = || Unverified::new(disk.durable().block(SUPER_BLKNO.0));
-        let has_feature =
-            || stored().verify(SUPER_BLKNO, u64::MAX).is_ok_and(|it| it.has_settings());
-        match self.volume.has_settings() || has_feature() {
-            true => Ok(()),
-            false => Err("a root has settings, but the super block lacks the feature".to_owned()),
-        }
+        Ok(())
     }
 
     fn at_rest(&mut self, world: &World) -> Result<(), String> {

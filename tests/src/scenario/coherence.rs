@@ -89,7 +89,7 @@ fn world(seed: u64) -> World {
     }
 
     let plan = Plan::draw(seed);
-    let schedule = EVENTS.draw(seed).needing(plan.features());
+    let schedule = EVENTS.draw(seed);
     let (cluster, files) = Files::make(seed, 1, schedule.features());
     let mut hosts = Hosts::new(seed, BUSY, plan.programs(files));
     hosts.behaviour.is_mount_slow = plan.is_mount_slow;
@@ -98,7 +98,7 @@ fn world(seed: u64) -> World {
 
 fn world_with_faults(seed: u64) -> World {
     let (plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("caches"));
-    let schedule = EVENTS_UNDER_FAULTS.draw(seed).needing(plan.features());
+    let schedule = EVENTS_UNDER_FAULTS.draw(seed);
     let (cluster, files) = Files::make(seed, 2, schedule.features());
     let rejoins = rng.chance(Chance::EVEN).then_some((RejoinPolicy::Auto, 2));
     let cluster = cluster.each_mount(|it| it.rejoins = rejoins);

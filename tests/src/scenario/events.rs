@@ -30,7 +30,7 @@ use crate::sim::time::{MINUTE, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::features::{
-    INCOMPAT_CHECKSUMS, INCOMPAT_CLONES, INCOMPAT_ONLINE, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
+    INCOMPAT_CHECKSUMS, INCOMPAT_CLONES, INCOMPAT_ONLINE, INCOMPAT_SNAPSHOTS,
 };
 use outrider_core::format::super_block::Super;
 use snapshots::{Duty, Snapshotter};
@@ -148,13 +148,8 @@ impl Rules {
         let is_drawn =
             |it: &Event| (rng.one_in(it.rarity()) || self.always.contains(it)) && !self.omits(*it);
         let events: Vec<Event> = Event::ALL.into_iter().filter(is_drawn).collect();
-        let mut enabled = 0;
-        if events.contains(&Event::Enable) {
-            enabled |= rng.number() & INCOMPAT_ONLINE | INCOMPAT_SETTINGS;
-        }
-        if events.contains(&Event::Growth) {
-            enabled |= INCOMPAT_SETTINGS;
-        }
+        let enables = events.contains(&Event::Enable);
+        let enabled = if enables { rng.number() & INCOMPAT_ONLINE } else { 0 };
         Schedule {
             rules: self,
             seed,
@@ -208,11 +203,10 @@ impl Schedule {
     pub fn has(&self, event: Event) -> bool {
         let gets = |features| (self.features | self.enabled) & features != 0;
         let is_possible = match event {
-            Event::Freeze | Event::Reload | Event::Growth | Event::Scarcity => true,
+            Event::Freeze | Event::Reload | Event::Trim | Event::Growth | Event::Scarcity => true,
             Event::Snapshot => gets(INCOMPAT_SNAPSHOTS),
             Event::Clone => gets(INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS),
             Event::Checksums | Event::BadDisk => gets(INCOMPAT_CHECKSUMS),
-            Event::Trim => gets(INCOMPAT_SETTINGS),
             Event::Enable => self.enabled & !self.features != 0,
         };
         is_possible && self.events.contains(&event)

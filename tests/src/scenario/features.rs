@@ -2,27 +2,19 @@
 
 use crate::sim::rng::Rng;
 use outrider_core::format::features::{
-    INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CHECKSUMS, INCOMPAT_DECLARATIONS,
-    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_METADATA_QUOTAS,
-    INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS,
+    INCOMPAT_CHECKSUMS, INCOMPAT_KNOWN, INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
+    INCOMPAT_REDUNDANCY, INCOMPAT_REQUIRED, INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const OF_0_1: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS;
 /// Also the default of 0.2.
-const OF_0_3: u64 = OF_0_1
-    | INCOMPAT_SETTINGS
-    | INCOMPAT_REDUNDANCY
-    | INCOMPAT_DECLARATIONS
-    | INCOMPAT_ARCHIVE
-    | INCOMPAT_INODE_LOCKS;
+const OF_0_3: u64 = INCOMPAT_REQUIRED | INCOMPAT_REDUNDANCY;
 const OF_0_4: u64 = OF_0_3 | INCOMPAT_CHECKSUMS;
 
-/// What `mkfs` of each release makes by default, and with quotas (`+q`). A set that was released
-/// stays in this list when the default changes.
-pub const RELEASED: [(&str, u64); 7] = [
-    ("base", 0),
-    ("0.1", OF_0_1),
+/// What `mkfs` of each release makes by default, and with quotas (`+q`). That of 0.1 is converted.
+/// A set that was released stays in this list when the default changes.
+pub const RELEASED: [(&str, u64); 6] = [
+    ("0.1", INCOMPAT_REQUIRED),
     ("0.2+q", OF_0_3 | INCOMPAT_QUOTAS),
     ("0.3", OF_0_3),
     ("0.3+q", OF_0_3 | INCOMPAT_QUOTAS | INCOMPAT_METADATA_QUOTAS),
@@ -44,9 +36,11 @@ pub fn draw(seed: u64) -> u64 {
     let mut rng = Rng::new(seed).fork("features");
     let drawn = match rng.below(2) {
         0 => RELEASED[rng.below(RELEASED.len() as u64) as usize].1,
-        _ => rng.number() & INCOMPAT_KNOWN,
+        _ => rng.number() & INCOMPAT_KNOWN & !INCOMPAT_SNAPSHOT_HOLDS | INCOMPAT_REQUIRED,
     };
-    drawn | ADDED.load(Ordering::Relaxed)
+
+    let features = drawn | ADDED.load(Ordering::Relaxed);
+    if features & INCOMPAT_SNAPSHOTS == 0 { features } else { features | INCOMPAT_SNAPSHOT_HOLDS }
 }
 
 #[cfg(test)]

@@ -53,6 +53,16 @@ impl LeaderConnection {
             machine,
             read_only: false,
         };
+        LeaderConnection::carve_with(arena, limits, volume, config)
+    }
+
+    /// Carves a connection that greets as `config` says.
+    pub(super) fn carve_with(
+        arena: &mut Arena<'static>,
+        limits: &ClientSessionLimits,
+        volume: &Super,
+        config: ClientSessionConfig,
+    ) -> LeaderConnection {
         let watcher = WatcherBlocks::carve(arena).expect("measured");
         let (area, voters) = (volume.volume(), Slots::of(volume));
         let watcher = Watcher::new(area, QUORUM_BLKNO, voters, Timing::NORMAL, 0, watcher);

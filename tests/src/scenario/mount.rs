@@ -23,7 +23,6 @@ use crate::sim::world::World;
 use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
 use links::Links;
 use outrider_core::client::node::MountLimits;
-use outrider_core::format::features::INCOMPAT_SETTINGS;
 use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use outrider_core::reservation::Mode;
 use readers::Readers;
@@ -77,7 +76,7 @@ fn world(seed: u64) -> World {
     if seed % 5 != 4 {
         return with_faults(EVENTS, seed);
     }
-    let schedule = EVENTS.draw(seed).needing(INCOMPAT_SETTINGS);
+    let schedule = EVENTS.draw(seed);
     let device = reserved(formatted_as(SERVERS, BLOCKS, schedule.features()));
     populate(Builder::new(seed).on(device).random_faults(required_faults()), seed, &schedule, false)
 }
@@ -151,7 +150,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
     let rng = Rng::new(seed).fork("applications");
     let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
     let applications =
-        Applications::new(world, &volume, mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
+        Applications::new(world, mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
     world.add_workload(applications);
     schedule.start(world, volume, &cluster.mounts);

@@ -5,7 +5,7 @@ use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
     courtesy, failed_calls, freezes, handovers, incidents, journals, offline, orphans, quotas,
     reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged,
-    waiters, write_conditions, write_errors,
+    upgrades, waiters, write_conditions, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -318,7 +318,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         GreetingWithoutNonce => Script(scripted::WELCOMES_LOST),
         WriteIntoRead => Script(scripted::WRITE_DURING_READ),
         CacheOutlivesFailedFlush => Script(scripted::WRITE_LOST),
-        FieldsBeforeBit => Script(settings::ENABLED),
+        OldMountEvicted => Script(upgrades::OLD_MOUNT),
         BoundRaisedLate => Script(settings::FULL),
         UnconfirmedKept => Script(settings::NEVER_CONFIRMED),
         AnsweredBeforeMountsKnow => Script(settings::LATE_NOTICE),
@@ -428,7 +428,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         WaiterStaysActive | WakeupNotPassedOn => Core("mutants_of_waiting_requests_caught"),
         NameFilterOutlivesLock => Core("name_filter_outliving_lock_caught"),
         NewerSuperRewritten => Core("newer_super_rewritten_caught"),
-        OldSuperResealed => Core("old_super_resealed_caught"),
         StaleNotAnswered | RetriedInInvalidation => {
             Core("operation_blocking_an_invalidation_gets_estale")
         }
@@ -490,7 +489,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         FailedCallKeepsKernelCaches => Hosted("failed_punch_that_keeps_pages_is_caught"),
         EndUnannounced => Script(unchanged::HOST_DIES),
         WithdrawalUnannounced => Script(unchanged::LEFT),
-        OlderMountsTrusted => Core("trust_in_older_mounts_is_caught"),
         ReclaimUnnoticed | ReclaimTestedBeforeCopy => Script(unchanged::RANDOM),
         ReclaimableOutlivesWrite => Hosted("reclaimable_block_that_outlives_a_write_is_caught"),
         WithheldDataRead => Script(bad_data::WITHHELD),

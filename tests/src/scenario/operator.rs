@@ -7,12 +7,12 @@ use crate::sim::time::MINUTE;
 use outrider_core::arena::Arena;
 use outrider_core::client::node::MountLimits;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::greeting::{Machine, Role};
+use outrider_core::format::wire::greeting::{FEATURES_REQUIRED, Machine, Role};
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, Outcome, Payload, ServerAnswer, TroubleRecord, Verdict,
 };
 use outrider_core::format::wire::{ErrorCode, Kind};
-use outrider_core::net::Incoming;
+use outrider_core::net::{ClientSessionConfig, Cluster, ClusterKey, Incoming, Timing};
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Instant, StreamId};
 use std::collections::VecDeque;
@@ -43,10 +43,25 @@ pub(super) struct Operator {
 }
 
 fn changes_snapshots(kind: Kind) -> bool {
-    matches!(kind, Kind::CreateSnapshot | Kind::DeleteSnapshot | Kind::ChangeSnapshot)
+    matches!(kind, Kind::CreateSnapshot | Kind::ChangeSnapshot)
 }
 
 impl Operator {
+    fn new(caller: LeaderConnection, entropy: Rng, request: ClientRequest<'static>) -> Operator {
+        Operator {
+            caller,
+            entropy,
+            actions: VecDeque::new(),
+            request,
+            verdict: None,
+            report: None,
+            trouble: None,
+            refusal: None,
+            has_asked: false,
+            is_accepted: false,
+        }
+    }
+
     /// Makes another request, once the last has been accepted.
     pub(super) fn ask(&mut self, request: ClientRequest<'static>) {
         (self.request, self.verdict) = (request, None);
@@ -89,19 +104,45 @@ impl Program for AdminRequest {
 
     fn start(&self, boot: Boot) -> Box<dyn Guest> {
         let caller = self.carve(&mut Arena::new(boot.region).expect("regions are aligned"));
-        let (entropy, actions, request) = (boot.entropy, VecDeque::new(), self.request);
-        Box::new(Operator {
-            caller,
-            entropy,
-            actions,
-            request,
-            verdict: None,
-            report: None,
-            trouble: None,
-            refusal: None,
-            has_asked: false,
-            is_accepted: false,
-        })
+        Box::new(Operator::new(caller, boot.entropy, self.request))
+    }
+}
+
+/// A program that greets as a mount of a release that lacks a part of the protocol.
+pub(super) struct OldMount {
+    pub(super) volume: Super,
+    pub(super) nonce: [u8; 16],
+}
+
+impl OldMount {
+    fn carve(&self, arena: &mut Arena<'static>) -> LeaderConnection {
+        let current =
+            Cluster::new(self.volume.fsid(), ClusterKey(self.volume.fields().cluster_key));
+        let newest_part = 1 << FEATURES_REQUIRED.ilog2();
+        let features = current.features & !newest_part;
+
+        let config = ClientSessionConfig {
+            cluster: Cluster { features, features_required: 0, ..current },
+            timing: Timing::DEFAULT,
+            role: Role::Mount,
+            nonce: self.nonce,
+            machine: Machine::default(),
+            read_only: false,
+        };
+        LeaderConnection::carve_with(arena, &MountLimits::small().session, &self.volume, config)
+    }
+}
+
+impl Program for OldMount {
+    fn region_bytes(&self) -> usize {
+        let mut arena = Arena::measuring();
+        self.carve(&mut arena);
+        arena.bytes_used()
+    }
+
+    fn start(&self, boot: Boot) -> Box<dyn Guest> {
+        let caller = self.carve(&mut Arena::new(boot.region).expect("regions are aligned"));
+        Box::new(Operator::new(caller, boot.entropy, ClientRequest::Status))
     }
 }
 

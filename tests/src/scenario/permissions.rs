@@ -57,14 +57,8 @@ fn world(seed: u64) -> World {
     };
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
-    let applications = Applications::new(
-        &mut world,
-        &volume,
-        hosts.into_iter(),
-        rng,
-        Disruptions::SIGNALS,
-        seen.clone(),
-    );
+    let applications =
+        Applications::new(&mut world, hosts.into_iter(), rng, Disruptions::SIGNALS, seen.clone());
     world.add_workload(applications.with_users(&visibilities));
     world.add_checker(ChecksumChecker::new(volume));
     world.add_checker(Linearizable::new(seen, true));

@@ -44,6 +44,7 @@ pub mod tags;
 pub mod trims;
 pub mod trouble;
 pub mod unchanged;
+pub mod upgrades;
 pub mod waiters;
 pub mod write_conditions;
 pub mod write_errors;
@@ -154,9 +155,7 @@ pub const ALL: &[Script] = &[
     retained::NO_IO_TIMEOUT,
     retained::LATE_REPLY,
     retained::NO_LEADER,
-    retained::WITHOUT_DECLARATIONS,
     retained::FEW_DECLARATIONS,
-    retained::ENABLED_IN_USE,
     retained::random::HOSTS_DIE,
     unchanged::NEIGHBOUR,
     unchanged::FAILED,
@@ -172,7 +171,6 @@ pub const ALL: &[Script] = &[
     offline::AGENTS,
     offline::MAPPED,
     offline::FLUSH_FAILS,
-    offline::ENABLED,
     offline::crashes::VERSION_GOES_BACK,
     offline::crashes::POWER_CUTS,
     offline::crashes::NO_SYNC,
@@ -303,6 +301,8 @@ pub const ALL: &[Script] = &[
     settings::FULL,
     settings::OLD_SIZE,
     settings::ENABLED,
+    upgrades::OLD_MOUNT,
+    upgrades::UNCONVERTED,
     settings::UNKNOWN_ROOT,
     settings::ENCRYPTION,
     settings::POWER_CUTS,

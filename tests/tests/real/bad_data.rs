@@ -382,7 +382,7 @@ fn time_of_a_scrub_is_stored() {
 
 #[test]
 fn bad_sector_is_listed_on_a_volume_without_checksums() {
-    let Some(volume) = Volume::with("64M", 1, &["--compat", "0.3"]) else { return };
+    let Some(volume) = Volume::with("64M", 1, &["-O", "^checksums"]) else { return };
     let device = FaultyDevice::over(&volume.device(), &Fault::None);
     let volume = volume.on(&device.path());
     let mut server = volume.serve();

@@ -264,7 +264,7 @@ fn scrub_goes_on_after_unreadable_blocks() {
 
 #[test]
 fn existing_volume_gets_checksums_in_use() {
-    let Some(site) = Site::new(&["--compat", "0.3"]) else { return };
+    let Some(site) = Site::new(&["-O", "^checksums"]) else { return };
     site.sh("mkdir one/dir; cp good one/dir/old; cp good one/locked; ln -s dir one/symlink");
     assert_eq!(site.show("two/dir/old"), json!(["none", null, 2 * MIB]));
     site.fails("$O checksums add -r one", "outrider enable checksums");
@@ -304,7 +304,7 @@ fn existing_volume_gets_checksums_in_use() {
 
 #[test]
 fn answers_say_what_they_did_not_examine() {
-    let Some(site) = Site::new(&["--compat", "0.3"]) else { return };
+    let Some(site) = Site::new(&["-O", "^checksums"]) else { return };
     site.sh("mkdir one/dir; cp good one/dir/old; ln one/dir/old one/twin; ln -s .. one/up");
     site.sh("$O scrub one | grep 'not examined.*enable checksums'");
     site.sh("$O enable checksums one; head -c 1M good >one/new; mkfifo one/fifo");

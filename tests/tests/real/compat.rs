@@ -18,9 +18,8 @@ use crate::posix::acls::{ACCESS, shared_with_1234};
 use crate::posix::chattr::chattr;
 use crate::process::{program, unused_port};
 use crate::volume::Volume;
-use outrider_core::format::super_block::{INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY};
+use outrider_core::format::features::{INCOMPAT_REDUNDANCY, INCOMPAT_REQUIRED};
 use rustix::fs::{FallocateFlags, IFlags, XattrFlags, fallocate, getxattr, setxattr};
-use rustix::io::Errno;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -78,14 +77,29 @@ fn assert_intact_and_writable(volume: &Volume) {
     mount.stop();
 }
 
+/// Requires that nothing serves or mounts the volume, and runs the command that the refusals name.
+fn convert(volume: &Volume, options: &[&str]) {
+    let before = fs::read(volume.device()).unwrap();
+    let advice = format!("outrider tune -O 0.2 {}", volume.device().display());
+    let at = volume.at("at");
+    for args in [&["server", "--slot", "0", "PATH"][..], &["mount", "PATH", at.to_str().unwrap()]] {
+        let refusal = online::outrider(&volume.device(), args, 1);
+        assert!(refusal.trim_end().ends_with(&advice), "{refusal}");
+    }
+    assert!(fs::read(volume.device()).unwrap() == before, "a refusal has changed it");
+
+    outrider(volume, &[&["tune", "-O", "0.2"], options].concat());
+}
+
 #[test]
-fn old_volume_opens_unchanged() {
+fn old_volume_opens_after_its_conversion() {
     if !Need::Python.is_met() {
         return;
     }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     outrider(&volume, &["check"]);
+    convert(&volume, &[]);
     let mut server = volume.serve();
     assert_intact_and_writable(&volume);
     server.stop();
@@ -93,7 +107,7 @@ fn old_volume_opens_unchanged() {
 }
 
 #[test]
-fn old_crashed_volume_opens_after_manual_fence() {
+fn old_crashed_volume_opens_after_its_conversion_and_a_manual_fence() {
     if !Need::Python.is_met() {
         return;
     }
@@ -101,7 +115,7 @@ fn old_crashed_volume_opens_after_manual_fence() {
     let Some(volume) = unpacked("crashed.xz") else { return };
     outrider(&volume, &["check"]);
     let voter = format!("0,127.0.0.1,{}", unused_port());
-    outrider(&volume, &["tune", "-Q", &voter, "--fenced", "any"]);
+    convert(&volume, &["-Q", &voter, "--fenced", "any"]);
     let mut server = volume.serve();
     let fenced = Command::new(program()).arg("fenced").arg(volume.device()).arg("1").status();
     assert!(fenced.unwrap().success());
@@ -123,62 +137,39 @@ fn old_crashed_volume_mounts_as_snapshot() {
     assert!(fs::read(volume.device()).unwrap() == before, "it has changed");
 }
 
-/// ACLs are off until enabled, because a version 0.1 client would not enforce them.
+/// The first volume has the features of 409f197, the second those of ef783b3.
 #[test]
-fn tune_enables_acls_on_old_volume() {
+fn converted_volumes_have_acls_long_attributes_flags_and_journals() {
     if !Need::Python.is_met() {
         return;
     }
     let _alone = VOLUME.lock();
-    let Some(volume) = unpacked("at-rest.xz") else { return };
-    let listed = |expected: Result<(), Errno>| {
+    for features in [None, Some("acls,journals")] {
+        let Some(volume) = unpacked("at-rest.xz") else { return };
+        features.into_iter().for_each(|features| outrider(&volume, &["tune", "-O", features]));
+        convert(&volume, &[]);
         let mut server = volume.serve();
         let (mount, at) = volume.mount("at");
-        fs::write(at.join("new"), "").unwrap();
-        let set = setxattr(at.join("new"), ACCESS, &shared_with_1234(6), XattrFlags::empty());
-        assert_eq!(set, expected);
-        let found = getxattr(at.join("new"), ACCESS, &mut [0; 100]);
-        assert_eq!(found.map(|_| ()), expected);
-        let (long, mut read) = (vec![7; 65536], vec![0; 65536]);
-        let set = setxattr(at.join("new"), "user.long", &long, XattrFlags::empty());
-        assert_eq!(set, expected.map_err(|_| Errno::TOOBIG));
-        let found = getxattr(at.join("new"), "user.long", &mut read);
-        assert_eq!(found.is_ok() && read == long, expected.is_ok());
-        let file = fs::File::create(at.join("new")).unwrap();
-        fallocate(&file, FallocateFlags::empty(), 0, 4096).unwrap();
-        assert_eq!(file.metadata().unwrap().blocks() > 0, expected.is_ok());
-        drop(file);
-        assert_eq!(chattr(&at.join("new"), IFlags::IMMUTABLE), expected);
-        mount.stop();
-        server.stop();
-        volume.check();
-    };
-    listed(Err(Errno::OPNOTSUPP));
-    outrider(&volume, &["tune", "--acls"]);
-    listed(Ok(()));
-}
+        assert!(has_journal(&volume, &at));
 
-#[test]
-fn tune_enables_journals_and_excludes_old_versions() {
-    if !Need::Python.is_met() {
-        return;
-    }
-    let _alone = VOLUME.lock();
-    let Some(volume) = unpacked("at-rest.xz") else { return };
-    // Version 0.1 reads this field first, and exits if any bit is set.
-    let incompat = || {
-        let mut field = [0; 8];
-        File::open(volume.device()).unwrap().read_exact_at(&mut field, 16 * 4096 + 144).unwrap();
-        u64::from_le_bytes(field)
-    };
-    for features in [0, INCOMPAT_JOURNALS] {
-        let mut server = volume.serve();
-        let (mount, at) = volume.mount("at");
-        assert_eq!((has_journal(&volume, &at), incompat()), (features != 0, features));
+        let path = at.join("new");
+        fs::write(&path, "").unwrap();
+        setxattr(&path, ACCESS, &shared_with_1234(6), XattrFlags::empty()).unwrap();
+        getxattr(&path, ACCESS, &mut [0; 100]).unwrap();
+        let long = vec![7; 65536];
+        let mut read = vec![0; 65536];
+        setxattr(&path, "user.long", &long, XattrFlags::empty()).unwrap();
+        getxattr(&path, "user.long", &mut read).unwrap();
+        assert!(read == long);
+
+        let file = File::create(&path).unwrap();
+        fallocate(&file, FallocateFlags::empty(), 0, 4096).unwrap();
+        assert!(file.metadata().unwrap().blocks() > 0);
+        drop(file);
+        chattr(&path, IFlags::IMMUTABLE).unwrap();
         mount.stop();
         server.stop();
         volume.check();
-        outrider(&volume, &["tune", "--journals"]);
     }
 }
 
@@ -204,7 +195,7 @@ fn corrupt_old_volumes_are_repaired() {
     let _alone = VOLUME.lock();
     for (image, features, fenced) in [
         ("at-rest.xz", &[][..], &[][..]),
-        ("at-rest.xz", &["--acls", "--journals"], &[]),
+        ("at-rest.xz", &["-O", "acls,journals"], &[]),
         ("crashed.xz", &[], &["--fenced", "any"]),
     ] {
         let Some(volume) = unpacked(image) else { return };
@@ -223,68 +214,38 @@ fn corrupt_old_volumes_are_repaired() {
 }
 
 #[test]
-fn old_volumes_grow_in_use() {
+fn converted_volume_grows_and_gets_quotas_in_use() {
     if !Need::Python.is_met() {
         return;
     }
     let _alone = VOLUME.lock();
-    for features in [None, Some("acls,journals")] {
-        let Some(volume) = unpacked("at-rest.xz") else { return };
-        features.into_iter().for_each(|features| outrider(&volume, &["tune", "-O", features]));
-        let mut server = volume.serve();
-        let (mount, at) = volume.mount("old");
-        let bytes = fs::metadata(volume.device()).unwrap().len();
-        online::grow_device(&volume, 2 * bytes);
-        let refusal = online::outrider(&at, &["resize", "PATH"], 1);
-        assert!(refusal.contains("outrider enable 0.2"), "{refusal}");
-        assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains(": enabled"));
-        assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains("already"));
-        online::outrider(&at, &["enable", "journals", "PATH"], 0);
-        assert!(online::outrider(&at, &["resize", "PATH"], 0).contains("grown"));
-        assert_original_contents(&at);
-        let (later, there) = volume.mount("later");
-        assert!(has_journal(&volume, &there));
-        fs::write(at.join("large"), vec![7; bytes as usize]).unwrap();
-        assert!(fs::read(there.join("large")).unwrap() == vec![7; bytes as usize]);
-        later.stop();
-        mount.stop();
-        server.stop();
-        volume.check();
-        // The mirror ring may lie in the new space.
-        outrider(&volume, &["tune", "-O", "redundancy"]);
-        volume.check();
-    }
-}
+    let Some(volume) = unpacked("at-rest.xz") else { return };
+    convert(&volume, &[]);
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("old");
 
-/// The first volume has the features of 409f197, the second those of ef783b3.
-#[test]
-fn old_volumes_get_quotas() {
-    if !Need::Python.is_met() {
-        return;
-    }
-    let _alone = VOLUME.lock();
-    for is_online in [true, false] {
-        let Some(volume) = unpacked("at-rest.xz") else { return };
-        if !is_online {
-            outrider(&volume, &["tune", "-O", "acls,journals"]);
-            outrider(&volume, &["tune", "--quotas"]);
-        }
-        let mut server = volume.serve();
-        let (mount, at) = volume.mount("at");
-        if is_online {
-            assert!(quota(&at, "list", 1).contains("outrider enable quotas"));
-            online::outrider(&at, &["enable", "settings", "PATH"], 0);
-            online::outrider(&at, &["enable", "quotas", "PATH"], 0);
-        }
-        assert_eq!(report(&at, "list")["complete"], false);
-        quota(&at.join("dir"), "set --inodes 1000", 0);
-        quota(&at, "scan", 0);
-        assert_eq!(report(&at, "list")["complete"], true);
-        assert_original_contents(&at);
-        mount.stop();
-        server.stop();
-        volume.check();
-    }
+    assert!(quota(&at, "list", 1).contains("outrider enable quotas"));
+    online::outrider(&at, &["enable", "quotas", "PATH"], 0);
+    assert_eq!(report(&at, "list")["complete"], false);
+    quota(&at.join("dir"), "set --inodes 1000", 0);
+    quota(&at, "scan", 0);
+    assert_eq!(report(&at, "list")["complete"], true);
+
+    let bytes = fs::metadata(volume.device()).unwrap().len();
+    online::grow_device(&volume, 2 * bytes);
+    assert!(online::outrider(&at, &["resize", "PATH"], 0).contains("grown"));
+    assert_original_contents(&at);
+    let (later, there) = volume.mount("later");
+    fs::write(at.join("large"), vec![7; bytes as usize]).unwrap();
+    assert!(fs::read(there.join("large")).unwrap() == vec![7; bytes as usize]);
+    later.stop();
+    mount.stop();
+    server.stop();
+    volume.check();
+
+    // The mirror ring may lie in the new space.
+    outrider(&volume, &["tune", "-O", "redundancy"]);
+    volume.check();
 }
 
 #[test]
@@ -294,13 +255,13 @@ fn tune_enables_redundancy_on_old_volume() {
     }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
-    outrider(&volume, &["tune", "--redundancy", "--journals"]);
+    convert(&volume, &["--redundancy"]);
     volume.check();
     // Each run can now lose a block.
     let mut print = Command::new(program());
     let printed = print.args(["print", "--json"]).arg(volume.device()).output();
     let printed: Value = serde_json::from_slice(&printed.unwrap().stdout).unwrap();
-    assert_eq!(printed["super"]["features"]["incompat"], INCOMPAT_JOURNALS | INCOMPAT_REDUNDANCY);
+    assert_eq!(printed["super"]["features"]["incompat"], INCOMPAT_REQUIRED | INCOMPAT_REDUNDANCY);
     let file = File::options().write(true).open(volume.device()).unwrap();
     for run in printed["manifest"].as_array().unwrap() {
         file.write_all_at(&[0x5a; 4096], run["blkno"].as_u64().unwrap() * 4096).unwrap();

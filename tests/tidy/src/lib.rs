@@ -88,6 +88,7 @@ const BASE: &[&str] = &[
     "mutant",
     "node",
     "fair_share",
+    "upgrade",
     "rng",
 ];
 const FORMATS: &[&str] = &["format"];

@@ -32,11 +32,8 @@ const RETIRED: &[(&str, &str)] = &[
 
 /// Released names, and names of other systems, that contain a retired word.
 const ALLOWED: &[&str] = &[
-    "no-witness",
     "`witness`",
-    "\"witness\"",
-    "-o witness",
-    "believed-ms",
+    "`--no-witness`",
     "\"cut_off\"",
     "`cut_off`",
     "cut_off (evicted)",
@@ -110,7 +107,8 @@ mod tests {
         {
             assert_eq!(find("a.rs", line).len(), 1, "{line}");
         }
-        for line in ["the whole history", "--no-witness", "(user, 0)", "its `damaged` field"] {
+        for line in ["the whole history", "its `cut_off` field", "(user, 0)", "its `damaged` field"]
+        {
             assert_eq!(find("a.rs", line), [""; 0], "{line}");
         }
     }

@@ -80,9 +80,6 @@ pub(super) fn choose(
     };
     let last = addresses[slot.index()];
     let moved = options.address.map(Endpoint::from);
-    if !volume.has_settings() && moved.is_some() && moved != last.map(|last| last.endpoint) {
-        refuse!("address= needs the feature settings; run outrider enable 0.2");
-    }
     let Some(address) = moved.map(Address::from).or(last) else {
         refuse!("the volume has no server in slot {slot}; address= gives a new one its address")
     };

@@ -11,6 +11,7 @@ use crate::virtio::QueueSizes;
 use core::net::Ipv6Addr;
 use core::time::Duration;
 use outrider_core::arena::{Arena, REGION_ALIGN};
+use outrider_core::format::features::CONVERSION_ADVICE;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::ReservationKey;
@@ -102,6 +103,9 @@ fn carve(arena: &mut Arena<'static>, sizes: &Sizes, config: &ServerConfig) -> Se
         Ok(server) => server,
         Err(StartError::Memory) => refuse!("not enough memory for the volume's limits"),
         Err(StartError::Voter(error)) => refuse!("cannot serve in slot {}: {error}", config.slot),
+        Err(StartError::Unconverted) => {
+            refuse!("the volume {CONVERSION_ADVICE} outrider tune -O 0.2 DEVICE")
+        }
         Err(StartError::ReadOnly) => refuse!("the volume has features that this server lacks"),
         Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error}"),
     }

@@ -25,13 +25,13 @@ impl From<AclError> for Stop {
     }
 }
 
-impl OpAttempt<'_, '_, '_, '_> {
-    /// Whether an inode may have an ACL. A fast path: most inodes never had an xattr, and even
-    /// returning `None` for so large a type is slow.
-    pub(super) fn may_have_acl(&self, inode: &Inode) -> bool {
-        self.fs.acls && inode.next_xattr_id != 0
-    }
+/// Whether an inode may have an ACL. A fast path: most inodes never had an xattr, and even
+/// returning `None` for so large a type is slow.
+pub(super) fn may_have_acl(inode: &Inode) -> bool {
+    inode.next_xattr_id != 0
+}
 
+impl OpAttempt<'_, '_, '_, '_> {
     /// An inode's ACL and the xattr that stores it.
     pub(super) fn acl(
         &mut self,
@@ -39,7 +39,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         inode: &Inode,
         kind: AclKind,
     ) -> Result<Option<(Stored, Acl)>, Stop> {
-        if !self.may_have_acl(inode) {
+        if !may_have_acl(inode) {
             return Ok(None);
         }
         let Some(stored) = self.find_xattr(ino, kind.name())? else { return Ok(None) };

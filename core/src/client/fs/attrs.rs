@@ -115,9 +115,6 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn check_protection(&self, inode: &Inode, set: &SetAttr) -> Result<(), Stop> {
         if set.protection.is_some_and(|new| new != inode.protection) {
-            if !self.fs.acls {
-                return Err(OpError::NotSupported.into());
-            }
             if !self.is_capable(Capability::LinuxImmutable)? {
                 return Err(OpError::NotPermitted.into());
             }

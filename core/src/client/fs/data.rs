@@ -641,15 +641,14 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The inode's count of unwritten blocks after a patch. Blocks that writes reserve are not
     /// counted while the count is zero, so most files never pay for maintaining it.
-    fn unwritten(&self, inode: &Inode, patch: &Patch) -> u32 {
-        let most = if self.counts_unwritten(inode) { u32::MAX } else { 0 };
-        (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, most.into()) as u32
+    fn unwritten(inode: &Inode, patch: &Patch) -> u32 {
+        (i64::from(inode.unwritten_blocks) + patch.unwritten()).clamp(0, u32::MAX.into()) as u32
     }
 
     /// Adds an edit that updates only the count of unwritten blocks. The inode does not move in the
     /// change feeds.
     pub(super) fn put_unwritten(&mut self, ino: Ino, old: &Inode, patch: &Patch) {
-        let new = Inode { unwritten_blocks: self.unwritten(old, patch), ..*old };
+        let new = Inode { unwritten_blocks: Self::unwritten(old, patch), ..*old };
         if new != *old {
             let new = self.charge(Some(old), new);
             self.fs.changes.replace(Key::inode(ino), new.emit().as_bytes());
@@ -679,7 +678,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         new.online_blocks = online.ok_or(OpError::Io)?;
         let offline = new.offline_blocks.checked_add_signed(patch.offline);
         new.offline_blocks = offline.ok_or(OpError::Io)?;
-        new.unwritten_blocks = self.unwritten(old, patch);
+        new.unwritten_blocks = Self::unwritten(old, patch);
         Ok(new)
     }
 

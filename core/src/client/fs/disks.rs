@@ -66,7 +66,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let inode = self.file(ino)?;
         let is_ample = self.cx.volume.blocks_available >= AVAILABLE_MIN
             && inode.unwritten_blocks < u32::MAX / 2;
-        let has_pieces = is_ample && !is_limited && self.counts_unwritten(&inode);
+        let has_pieces = is_ample && !is_limited;
         let piece = if has_pieces { PIECE_BLOCKS } else { 1 };
         let mut start = first.0 - first.0 % piece;
         let mut end = (last.0 + 1).next_multiple_of(piece).min(inode.size.div_ceil(BLOCK));

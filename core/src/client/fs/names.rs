@@ -10,6 +10,7 @@
 //! * The change that removes an inode's last link also creates its orphan entry.
 
 use super::access::{Entry, READ, SEARCH, STICKY, WRITE, may_add, may_alter, open_mask};
+use super::acls::may_have_acl;
 use super::read::{FoundEntry, attr, value_buf};
 use super::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::op::archive::AGENT_FILE_MODE;
@@ -278,7 +279,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::TooManyLinks.into());
         }
         let mut acl = None;
-        if self.may_have_acl(&parent) {
+        if may_have_acl(&parent) {
             acl = self.inherited_acl(dir, &parent, kind)?;
         }
         let masked = acl.as_ref().map_or(spec.masked, |acl| acl.allow(spec.asked));

@@ -92,9 +92,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         if op.writes() && !self.is_root() {
             return Err(OpError::NotPermitted.into());
         }
-        if op.writes() && !self.cx.has_archive {
-            return Err(OpError::NotSupported.into());
-        }
         match *op {
             ArchiveOp::Stat { ino } => self.stat_inode(ino),
             ArchiveOp::Extents { ino, from } => self.list_extents(ino, from),

@@ -27,16 +27,14 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn state_for_open(&mut self, ino: Ino, inode: &Inode) -> FileState {
         let is_live = self.kind_of(ino) == InoKind::Live;
         let keeps_pages = is_live && self.cover_unchanged_pages(ino, inode);
-        let lacks_own_lock = is_live && inode.size > LARGE_FILE_BYTES && !self.cx.has_inode_locks;
         let is_as_last_read = self.fs.unchanged.is_as_last_read(ino, inode);
-        FileState { keeps_pages, lacks_own_lock, is_as_last_read, ..FileState::from(inode) }
+        FileState { keeps_pages, is_as_last_read, ..FileState::from(inode) }
     }
 
     /// Locks a file for the read of pages that cannot become dirty.
     pub(super) fn lock_for_clean_pages(&mut self, ino: Ino) -> Result<(), Stop> {
         self.lock_pages_or_group(ino)?;
         if !self.task.has_begun_read
-            && self.cx.has_inode_locks
             && self.cx.locks.may_separate_pages(ino)
             && self.needs_own_lock(ino)?
         {

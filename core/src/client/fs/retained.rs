@@ -42,8 +42,6 @@ pub(in crate::client) struct Retained<'m> {
     files: FileSet,
     /// By the lock's slot. A grant without an entry is newer than the set, and retains all of it.
     by_lock: LazyVec<'m, UnderGrant>,
-    /// During a restore, the epochs of the [`Record::Retention`].
-    restored: [Epoch; 2],
     /// The kernel has been given pages of a retained file.
     has_pages: bool,
     /// Such pages must be dropped.
@@ -65,7 +63,6 @@ impl<'m> Retained<'m> {
         Ok(Retained {
             files: FileSet::EMPTY,
             by_lock: arena.lazy(locks)?,
-            restored: [Epoch(0); 2],
             has_pages: false,
             has_stale_pages: false,
         })
@@ -115,10 +112,10 @@ impl<'m> Retained<'m> {
 
     /// Saves the set, and the files in it that are not retained.
     pub(in crate::client) fn save(&self, locks: &LockClient<'_>, sink: &mut Sink<'_>) {
-        sink(Record::Retention { epochs: [0, 0], has_pages: self.has_pages });
+        sink(Record::Retention { reserved: [0, 0], has_pages: self.has_pages });
         let ranges = self.files.ranges().records();
         for range in ranges {
-            sink(Record::Retained { files: *range, is_older: false });
+            sink(Record::Retained { files: *range });
         }
         for grant in locks.inode_grants() {
             let entry = self.by_lock.get(grant.slot).filter(|entry| entry.epoch == grant.epoch);
@@ -145,10 +142,8 @@ impl<'m> Retained<'m> {
         record: &Record,
     ) -> Result<(), RestoreError> {
         match *record {
-            Record::Retention { epochs, has_pages } => {
-                (self.restored, self.has_pages) = (epochs.map(Epoch), has_pages);
-            }
-            Record::Retained { files, is_older } => self.restore_range(locks, files, is_older),
+            Record::Retention { reserved: _, has_pages } => self.has_pages = has_pages,
+            Record::Retained { files } => self.restore_range(locks, files),
             Record::RetainedExempt { files: range, epoch } => {
                 let first = range.first.get();
                 if let Some(grant) = locks.grant_of(Ino(first)).filter(|it| it.epoch.0 <= epoch) {
@@ -162,19 +157,15 @@ impl<'m> Retained<'m> {
         Ok(())
     }
 
-    /// Retains the files of a range under the grants that are newer than its epoch.
-    fn restore_range(&mut self, locks: &LockClient<'_>, range: FileRange, is_older: bool) {
+    /// Retains the files of a range under all grants.
+    fn restore_range(&mut self, locks: &LockClient<'_>, range: FileRange) {
         let mut files = self.files;
-        if !is_older {
-            files.add(range);
-        }
-        let since = self.restored[usize::from(is_older)];
+        files.add(range);
+
         for grant in locks.inode_grants() {
             let retained = self.under(&grant);
-            if grant.epoch > since {
-                retained.insert_range(grant.first, Ino(range.first.get())..=Ino(range.last.get()));
-                retained.intersect(&in_group(files.ranges().records(), &grant));
-            }
+            retained.insert_range(grant.first, Ino(range.first.get())..=Ino(range.last.get()));
+            retained.intersect(&in_group(files.ranges().records(), &grant));
         }
         self.files = files;
     }

@@ -163,7 +163,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// place of blocks that must be.
     fn free_uncounted(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
         let is_filling = self.task.fallocate().is_filling;
-        if !is_filling && self.counts_unwritten(inode) && inode.unwritten_blocks == 0 {
+        if !is_filling && inode.unwritten_blocks == 0 {
             self.free_preallocation(ino)?;
         }
         Ok(())
@@ -192,11 +192,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             let mark = XattrName::parse(EXPORT_MARK).expect("the name is valid");
             new.preallocated |= self.find_xattr(ino, mark)?.is_some();
         }
-        if self.counts_unwritten(&inode) {
-            // The range may have speculative preallocation, which was not counted.
-            let in_range = u32::try_from(self.task.fallocate().unwritten.0).unwrap_or(u32::MAX);
-            new.unwritten_blocks = new.unwritten_blocks.max(in_range);
-        }
+        // The range may have speculative preallocation, which was not counted.
+        let in_range = u32::try_from(self.task.fallocate().unwritten.0).unwrap_or(u32::MAX);
+        new.unwritten_blocks = new.unwritten_blocks.max(in_range);
         self.lock_indices(&[(Some(&inode), true)])?;
         self.fs.changes.clear();
         self.rewrite_inode(ino, &inode, new, true);

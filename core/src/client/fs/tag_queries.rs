@@ -182,9 +182,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !self.is_capable(Capability::SysAdmin)? {
             return Err(OpError::NotPermitted.into());
         }
-        if !self.cx.has_archive {
-            return Err(OpError::NotSupported.into());
-        }
         let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
         if buffer.buf.len() < PAGE_BYTES_MIN {
             return Err(OpError::Range.into());

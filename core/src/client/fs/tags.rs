@@ -24,12 +24,12 @@ use crate::format::tags::{self, Implied, PREFIX, Tags, Total};
 use crate::lock::{LockName, Mode};
 use crate::mutant;
 
-impl OpAttempt<'_, '_, '_, '_> {
-    /// Whether the name is in the namespace of tags, and the volume has that namespace.
-    pub(super) fn is_tagged(&self, name: XattrName<'_>) -> bool {
-        self.cx.has_archive && name.bytes().starts_with(PREFIX)
-    }
+/// Whether the name is in the namespace of tags.
+pub(super) fn is_tagged(name: XattrName<'_>) -> bool {
+    name.bytes().starts_with(PREFIX)
+}
 
+impl OpAttempt<'_, '_, '_, '_> {
     /// Checks that the caller may read or write such an attribute. No inode flag forbids either.
     pub(super) fn check_tagged(
         &self,

@@ -8,6 +8,7 @@
 use super::access::{READ, STICKY, WRITE, may_add, may_alter};
 use super::pools::admission::Effect;
 use super::read::value_buf;
+use super::tags::is_tagged;
 use super::{OpAttempt, Stop};
 use crate::client::acl::AclKind;
 use crate::client::op::{Capability, OpError, Reply, VALUE_BYTES_MAX, XattrMode};
@@ -49,7 +50,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         name: XattrName<'_>,
         mask: u8,
     ) -> Result<(), Stop> {
-        if self.is_tagged(name) {
+        if is_tagged(name) {
             return self.check_tagged(inode, name, mask);
         }
         if mask == WRITE {
@@ -69,7 +70,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             TRUSTED => allowed(self.is_privileged())?,
             b"security." => allowed(self.is_privileged() || mask == READ)?,
-            SYSTEM if self.fs.acls && AclKind::of(name).is_some() => {
+            SYSTEM if AclKind::of(name).is_some() => {
                 if inode.kind == FileKind::Symlink {
                     return Err(OpError::NotSupported.into());
                 }
@@ -156,7 +157,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let is_archiver = self.is_archiver(name)?;
         let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
         let value = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
-        if value.len() > VALUE_BYTES_MAX - usize::from(!self.fs.acls) {
+        if value.len() > VALUE_BYTES_MAX {
             return Err(OpError::TooBig.into());
         }
         let before = self.find_xattr(ino, name)?;
@@ -206,7 +207,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn removexattr(&mut self, ino: Ino, name: XattrName<'_>) -> Result<Reply, Stop> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;
-        if !self.is_tagged(name) {
+        if !is_tagged(name) {
             may_add(&inode)?;
         }
         // The kernel removes capabilities on behalf of any writer, and rejects other unprivileged

@@ -47,14 +47,12 @@ macro_rules! context {
             feed_seq: $engine.transactions.feed_seq().unwrap_or_default(),
             write_errors: $engine.counters.flushes_failed,
             volume: $engine.space,
-            has_inode_locks: $engine.config.volume.has_inode_locks(),
             sync_policy: $engine.config.sync_policy,
             has_checksums: $engine.config.volume.has_checksums(),
             checksum_policy: $engine.config.checksum_policy,
             shown_snapshots: $engine.config.shown_snapshots,
             has_clones: $engine.config.volume.has_clones(),
             has_snapshots: $engine.config.volume.has_snapshots(),
-            has_archive: $engine.config.volume.has_archive(),
             has_metadata_quotas: $engine.config.volume.has_metadata_quotas(),
         }
     };
@@ -104,7 +102,7 @@ impl<'m> Engine<'m> {
         Ok(Engine {
             config: *config,
             slots: Slots::carve(arena, limits)?,
-            fs: Fs::carve(arena, &limits.fs, limits.locks.locks, secret, volume.has_acls())?,
+            fs: Fs::carve(arena, &limits.fs, limits.locks.locks, secret)?,
             items: ItemCache::carve(arena, &limits.items)?,
             locks: LockClient::carve(arena, &limits.locks)?,
             file_locks: FileLockClient::carve(arena, &limits.file_locks)?,

@@ -239,7 +239,7 @@ impl MountLimits {
 
     /// Journal size on this volume: at most 1/256 of it, but at least the minimum size.
     pub(super) fn journal(&self, volume: &Super) -> u16 {
-        if self.journal_blocks == 0 || !volume.has_journals() {
+        if self.journal_blocks == 0 {
             return 0;
         }
         let part = u16::try_from(volume.blocks() / 256).unwrap_or(u16::MAX);

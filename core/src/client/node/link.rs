@@ -10,7 +10,7 @@ mod verification;
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
 use crate::format::layout::spare_blkno;
-use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome, Payload};
+use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::net::{ClientSessionLimits, Ticket};
 use client_info::ClientInfoState;
@@ -66,10 +66,9 @@ impl<'m> Link<'m> {
         self.leader.session.can_request(kind).is_ok()
     }
 
-    /// Queues a request. Returns false if the session cannot take it now, or if the leader does not
-    /// know its kind.
+    /// Queues a request. Returns false if the session cannot take it now.
     pub(super) fn send(&mut self, request: &ClientRequest<'_>) -> bool {
-        self.has_features(request.kind().feature()) && self.leader.session.request(request).is_ok()
+        self.leader.session.request(request).is_ok()
     }
 
     /// Answers a request of the leader.

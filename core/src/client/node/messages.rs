@@ -466,7 +466,7 @@ impl<'m> Mount<'m> {
             next |= self.quotas.send_announcement(now, link);
             next |= self.orphans.send_query(now, engine, link);
             next |= self.bad_blocks.send_report(now, mount, link);
-            next |= self.waiters.report(now, mount, engine, link);
+            next |= self.waiters.report(now, mount, link);
             self.waiters.send_query(engine, link);
         }
         let request = |range| self.link.send(&ClientRequest::RecordBadData(range));
@@ -477,9 +477,7 @@ impl<'m> Mount<'m> {
 
     fn send_lock_messages(&mut self, now: Instant) {
         if self.engine.fs.unchanged.is_report_due() {
-            let report = ClientRequest::UnversionedWrite;
-            if self.link.has_features(Kind::UnversionedWrite.feature()) && !self.link.send(&report)
-            {
+            if !self.link.send(&ClientRequest::UnversionedWrite) {
                 return;
             }
             self.engine.fs.unchanged.on_reported();

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * `config.volume` has the confirmed settings of the leader's last notice. On a volume whose
-//!   settings can change, a notice is the first message of each session.
+//! * `config.volume` has the confirmed settings of the leader's last notice. A notice is the
+//!   first message of each session.
 //! * The bounds against which roots, loans and compactions are checked cover a proposed size before
 //!   the mount accepts it. The leader names no new block before that.
 //! * The answer to a notice has a size of the device that was measured after the notice arrived.

@@ -173,16 +173,13 @@ impl Snapshots {
         if now < self.retry_at {
             return Next::At(self.retry_at);
         }
-        let has_time = link.has_features(Kind::SnapshotsTime.feature());
         if let Some(top) = unheld {
             // The session takes one such request at a time.
             link.send(&ClientRequest::MountSnapshot(top.0));
-        } else if link.can_send(Kind::ListSnapshots)
-            && (!has_time || link.can_send(Kind::SnapshotsTime))
-        {
+        } else if link.can_send(Kind::ListSnapshots) && link.can_send(Kind::SnapshotsTime) {
             self.is_requested = link.send(&match engine.reader.snapshots.changed {
-                None if has_time => ClientRequest::SnapshotsTime,
-                _ => ClientRequest::ListSnapshots(self.from),
+                None => ClientRequest::SnapshotsTime,
+                Some(_) => ClientRequest::ListSnapshots(self.from),
             });
         }
         Next::Idle

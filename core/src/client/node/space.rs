@@ -21,8 +21,7 @@ use super::orphans::Orphans;
 use super::slots::Park;
 use crate::client::budget::DirtyBudget;
 use crate::format::Ino;
-use crate::format::wire::greeting::{FEATURE_LOAN_PURPOSE, FEATURE_OVERWRITES};
-use crate::format::wire::message::{ClientRequest, LoanPurpose, LoanRequest};
+use crate::format::wire::message::ClientRequest;
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::node::Next;
@@ -85,7 +84,7 @@ impl Space {
         }
         if cx.link.is_up() && !cx.mount.is_quiescing && cx.engine.journal.is_ready() {
             send_request(cx.engine, cx.link);
-            next |= cx.link.verify_loans(now, cx.engine, send);
+            next |= cx.link.verify_loans(now, cx.engine);
         }
         next | self.retry_time(cx.engine)
     }
@@ -205,20 +204,11 @@ pub(super) fn has_last_releases(mount: Conditions, engine: &Engine<'_>, link: &L
 fn send_request(engine: &mut Engine<'_>, link: &mut Link<'_>) {
     if engine.loans.is_unsent()
         && link.can_send(Kind::Loan)
-        && engine.loans.request().is_some_and(|request| send(request, link))
+        && engine.loans.request().is_some_and(|request| link.send(&ClientRequest::Loan(request)))
     {
         engine.counters.loans += 1;
         engine.loans.handle_sent();
     }
-}
-
-fn send(mut request: LoanRequest<'_>, link: &mut Link<'_>) -> bool {
-    if !link.has_features(FEATURE_LOAN_PURPOSE) {
-        request.purpose = LoanPurpose::Unstated;
-    } else if request.purpose == LoanPurpose::Overwrite && !link.has_features(FEATURE_OVERWRITES) {
-        request.purpose = LoanPurpose::Grow;
-    }
-    link.send(&ClientRequest::Loan(request))
 }
 
 fn note_dirty(engine: &mut Engine<'_>) {

@@ -13,7 +13,6 @@ use crate::format::item::ValueBuf;
 use crate::format::key::Key;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
 use crate::format::{ClientId, CommitNo, Ino, Seq};
 use crate::lock::Mode;
 use crate::lock::client::View;
@@ -84,6 +83,12 @@ impl Mount<'_> {
     #[must_use]
     pub fn admission_error(&self) -> Option<ErrorCode> {
         self.link.leader.admission_error()
+    }
+
+    /// Whether the last server that answered lacks a part of the protocol.
+    #[must_use]
+    pub fn is_leader_too_old(&self) -> bool {
+        self.link.leader.is_too_old()
     }
 
     /// Whether the last connection to a leader was encrypted.
@@ -278,11 +283,5 @@ impl Mount<'_> {
             && !self.link.is_up()
             && !self.engine.is_dirty()
             && self.is_quiet()
-    }
-
-    /// Whether the last leader supports file locks. Otherwise programs get no new ones.
-    #[must_use]
-    pub fn has_file_locks(&self) -> bool {
-        self.link.has_features(FEATURE_FILE_LOCKS)
     }
 }

@@ -19,10 +19,10 @@ use crate::format::records::Pool;
 use crate::format::root::{Root, RootBlock};
 use crate::format::super_block::tests::identity;
 use crate::format::super_block::{LEASE_MS_MIN, Super, recovery_ms_min};
-use crate::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_ONE_DEVICE, Greeting, Machine};
+use crate::format::wire::greeting::{Greeting, Machine};
 use crate::format::wire::message::{
-    ClientRequest, LoanPurpose, LoanRequest, LockNotify, ManifestRoot, Outcome, PoolPart,
-    PoolPartRecord, PoolParts, RootNow, ServerAnswer, ServerRequest, Statfs, TransactionDone,
+    ClientRequest, LockNotify, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
+    ServerAnswer, ServerRequest, Statfs, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Ino, Seq, Term};
@@ -135,8 +135,6 @@ impl Rig {
         };
         let carve = |arena: &mut Arena<'static>| {
             let cluster = Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key));
-            // The server does not support file locks.
-            let cluster = Cluster { features: FEATURE_ONE_DEVICE | FEATURE_CLIENT_INFO, ..cluster };
             let sessions = ServerSessionsConfig { cluster, timing: Timing::DEFAULT };
             let sessions = ServerSessions::carve(arena, sessions_limits, sessions).unwrap();
             (Mount::carve(arena, limits, &config).unwrap(), sessions)
@@ -311,8 +309,7 @@ impl Rig {
                     Statfs { blocks, blocks_free, ino_next, blocks_saved: 0, blocks_held: 0 };
                 Outcome::Done(ServerAnswer::Statfs(space))
             }
-            Some(Incoming::Request(ClientRequest::Loan(request))) => {
-                assert_eq!(request.purpose, LoanPurpose::Unstated, "the server lacks the feature");
+            Some(Incoming::Request(ClientRequest::Loan(_))) => {
                 self.loans += 1;
                 Outcome::Failed(self.script.loans.unwrap_or(ErrorCode::NoSpace), None)
             }
@@ -693,26 +690,6 @@ fn success_resets_the_refusal_count() {
         rig.run(Duration::from_millis(700));
     }
     assert_eq!(rig.mount.state(), MountState::Mounted);
-}
-
-/// The session still holds a request that was encoded for a leader with the feature.
-#[test]
-fn loan_purpose_is_not_resent_to_a_server_without_the_feature() {
-    let mut rig = Rig::new();
-    let request = LoanRequest {
-        number: 1,
-        data_blocks: 0,
-        run_blocks: 128,
-        inodes: 0,
-        run_ids: 0,
-        journal_blocks: 0,
-        purpose: LoanPurpose::Delete,
-        returned: PoolParts::default(),
-    };
-    rig.mount.engine.loans.close();
-    rig.mount.link.leader.session.request(&ClientRequest::Loan(request)).unwrap();
-    rig.run(Duration::from_secs(1));
-    assert_eq!(rig.loans, 1);
 }
 
 #[test]

@@ -313,12 +313,6 @@ impl Trimmer {
         if now < self.retry_at {
             return Next::At(self.retry_at);
         }
-        if !link.has_features(Kind::Trim.feature()) {
-            // Such a leader cannot serve a volume that allows trim loans.
-            self.may_hold = false;
-            self.fail(now, OpError::NotSupported);
-            return Next::Again;
-        }
         let request = self.pass.map_or(TrimRequest::RETURN, |pass| pass.rest);
         if link.send(&ClientRequest::Trim(request)) {
             (self.stage, self.may_hold) = (Stage::Asked, true);

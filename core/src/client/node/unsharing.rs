@@ -8,20 +8,19 @@
 use super::link::Link;
 use super::slots::{Park, Slots, Stage};
 use crate::format::extent::Extent;
+use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientRequest;
-use crate::format::wire::{ErrorCode, Kind};
 use crate::node::Next;
 
 /// Sends the question of the oldest task that has one.
 pub(super) fn step(slots: &mut Slots<'_>, link: &mut Link<'_>) -> Next {
     let Some(at) = slots.oldest_parked(|it| *it == Park::Unshare) else { return Next::Idle };
     let state = slots.body(at).task.unsharing();
-    if link.is_up() && link.has_features(Kind::Unshare.feature()) {
+    if link.is_up() {
         state.send(|request| link.send(&ClientRequest::Unshare(request)));
         return Next::Idle;
     }
-    // To an older leader, all cloned blocks are shared.
-    state.answer(link.is_up().then_some(Extent::NONE));
+    state.answer(None);
     slots.set_stage(at, Stage::Ready);
     Next::Again
 }

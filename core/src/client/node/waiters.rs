@@ -211,7 +211,7 @@ impl<'m> Waiters<'m> {
     ) {
         if engine.slots.body(at).request.caller.uid != 0 {
             engine.slots.finish(at, Err(OpError::NotPermitted));
-        } else if mount.is_serverless || !engine.config.volume.has_archive() {
+        } else if mount.is_serverless {
             engine.slots.finish(at, Err(OpError::NotSupported));
         } else if let Op::Query(Query::AwaitWaiters { seen, timeout_ms }) =
             engine.slots.body(at).request.op
@@ -239,9 +239,6 @@ impl<'m> Waiters<'m> {
 
     /// Starts or ends the watch, and reports the files that this mount has staged.
     pub(super) fn send_watch(&mut self, mount: Conditions, slots: &Slots<'_>, link: &mut Link<'_>) {
-        if !link.has_features(Kind::WatchWaiters.feature()) {
-            return;
-        }
         let (may_watch, can_report) = (may_watch(mount), can_report(link));
 
         let is_watching = !link.can_send(Kind::WatchWaiters);
@@ -259,15 +256,9 @@ impl<'m> Waiters<'m> {
     }
 
     /// Sends the report, if one is due.
-    pub(super) fn report(
-        &mut self,
-        now: Instant,
-        mount: Conditions,
-        engine: &Engine<'_>,
-        link: &mut Link<'_>,
-    ) -> Next {
+    pub(super) fn report(&mut self, now: Instant, mount: Conditions, link: &mut Link<'_>) -> Next {
         let first = self.entries.first(due_by(Instant(u64::MAX)));
-        let may_send = mount.lifecycle == Lifecycle::Mounted && engine.config.volume.has_archive();
+        let may_send = mount.lifecycle == Lifecycle::Mounted;
         let due = first.and_then(|slot| self.entries[slot].due);
         let next = Next::from(due.filter(|_| may_send && can_report(link)));
         if next > Next::At(now) {

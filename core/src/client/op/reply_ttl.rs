@@ -51,9 +51,6 @@ pub struct FileState {
     /// The pages that the kernel has of it are still valid, and its lock covers them from now on.
     /// Only an open sets this.
     pub keeps_pages: bool,
-    /// It is so large that its pages need a lock of their own, and the volume has no such locks.
-    /// Only an open sets this.
-    pub lacks_own_lock: bool,
     /// Its data has not changed since this client last read some. Only an open sets this.
     pub is_as_last_read: bool,
 }
@@ -67,7 +64,6 @@ impl From<&Inode> for FileState {
             mtime: inode.mtime,
             access: (inode.permissions, inode.uid, inode.gid),
             keeps_pages: false,
-            lacks_own_lock: false,
             is_as_last_read: false,
         }
     }

@@ -63,8 +63,7 @@ impl FileLockClient<'_> {
     /// Whether the locks are reported to the leader, and no answer waits to be polled.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        matches!(self.leader, Leader::Reported | Leader::Unsupported)
-            && !self.requests.has_answers()
+        self.leader == Leader::Reported && !self.requests.has_answers()
     }
 
     /// The number of calls that wait for an answer.
@@ -77,7 +76,7 @@ impl FileLockClient<'_> {
     pub fn save(&self, sink: &mut Sink<'_>) {
         sink(Record::FileLocks {
             number: self.requests.last_number(),
-            is_unsupported: self.leader == Leader::Unsupported,
+            reserved: 0,
             is_large: self.shares == self.limits.large,
         });
         for (lock, user, is_unreported) in self.held.records() {
@@ -110,9 +109,9 @@ impl FileLockClient<'_> {
     /// Restores one of the records that [`save`](Self::save) makes.
     pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         match *record {
-            Record::FileLocks { number, is_unsupported, is_large } => {
+            Record::FileLocks { number, reserved: _, is_large } => {
                 self.requests.continue_from(number);
-                self.leader = if is_unsupported { Leader::Unsupported } else { Leader::Reported };
+                self.leader = Leader::Reported;
                 self.shares = if is_large { self.limits.large } else { self.limits.small };
                 Ok(())
             }

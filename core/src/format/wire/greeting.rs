@@ -132,62 +132,16 @@ record! {
     }
 }
 
-/// In [`Hello::features`]: client and server verify that they use the same device. The greeting
-/// covers the server's incarnation, which the client has read from the server's quorum block, and a
-/// leader rewrites that block before it answers a reachability probe.
-pub const FEATURE_ONE_DEVICE: u64 = 1;
-/// In [`Hello::features`]: clients send their host name and mount point, and admin connections can
-/// list them.
-pub const FEATURE_CLIENT_INFO: u64 = 2;
-/// In [`Hello::features`]: flock(2) and fcntl(2) locks are cluster-wide.
-pub const FEATURE_FILE_LOCKS: u64 = 4;
-/// In [`Hello::features`]: admin connections can list the holders of a file's locks.
-pub const FEATURE_HOLDERS: u64 = 8;
-/// In [`Hello::features`]: a loan request states its purpose, which decides the reserves that it
-/// may use.
-pub const FEATURE_LOAN_PURPOSE: u64 = 16;
+/// In [`Hello::features`]: the parts of the protocol that every peer must know. Each was a feature
+/// of its own, and no bit is used again. Releases before 0.6 lack some.
+pub const FEATURES_REQUIRED: u64 = 0x1ffa_4cdf;
 /// In [`Hello::features`]: the server's tables of file locks have room for 16 mounts, or all that
 /// the volume allows, at their large limits. A server with small tables does not offer it.
-pub const FEATURE_LARGE_LOCK_TABLES: u64 = 32;
-/// In [`Hello::features`]: the leader takes reports of bad blocks, and lists them.
-pub const FEATURE_BAD_BLOCKS: u64 = 64;
-/// In [`Hello::features`]: the leader changes the volume's settings, and mounts follow them.
-pub const FEATURE_SETTINGS: u64 = 1 << 7;
-/// In [`Hello::features`]: the leader reports its health.
-pub const FEATURE_HEALTH: u64 = 1 << 10;
-/// In [`Hello::features`]: the leader freezes the volume on request, and mounts take part.
-pub const FEATURE_FREEZE: u64 = 1 << 11;
-/// In [`Hello::features`]: the leader lends free space to mounts that discard it.
-pub const FEATURE_TRIM: u64 = 1 << 14;
+pub const FEATURE_LARGE_LOCK_TABLES: u64 = 1 << 5;
 /// In [`Hello::features`]: the leader may send [block frames](super::blocks).
 pub const FEATURE_BLOCKS: u64 = 1 << 16;
-/// In [`Hello::features`]: mounts can watch the leader's table of waiters for offline data.
-pub const FEATURE_WATCH: u64 = 1 << 17;
 /// In [`Hello::features`]: all records after the greeting are encrypted and authenticated.
 pub const FEATURE_ENCRYPTION: u64 = 1 << 18;
-/// In [`Hello::features`]: mounts report their activity, and the leader passes that on.
-pub const FEATURE_ACTIVITY: u64 = 1 << 19;
-/// In [`Hello::features`]: the leader creates, lists and deletes snapshots.
-pub const FEATURE_SNAPSHOTS: u64 = 1 << 20;
-/// In [`Hello::features`]: the leader keeps the list of bad data.
-pub const FEATURE_BAD_DATA: u64 = 1 << 21;
-/// In [`Hello::features`]: mounts report their stalled and failing requests to the leader.
-pub const FEATURE_TROUBLE: u64 = 1 << 22;
-/// In [`Hello::features`]: the leader keeps holds on snapshots, their schedule, and the time of
-/// their last change.
-pub const FEATURE_SNAPSHOT_HOLDS: u64 = 1 << 23;
-/// In [`Hello::features`]: a loan request may be for overwrites of shared data.
-pub const FEATURE_OVERWRITES: u64 = 1 << 24;
-/// In [`Hello::features`]: the leader tells which cloned blocks have one owner, and how many blocks
-/// are free in long extents.
-pub const FEATURE_SPACE_QUERIES: u64 = 1 << 25;
-/// In [`Hello::features`]: a mount writes back its mapped pages in a step before a freeze.
-pub const FEATURE_WRITE_BACK: u64 = 1 << 26;
-/// In [`Hello::features`]: mounts report the writes that have not raised a file's data version, and
-/// the leader passes that on.
-pub const FEATURE_VERSIONS: u64 = 1 << 27;
-/// In [`Hello::features`]: the leader keeps the health block.
-pub const FEATURE_INCIDENTS: u64 = 1 << 28;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

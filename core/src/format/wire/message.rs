@@ -102,20 +102,11 @@ pub use waiter::{
     Refusal, RefusalRecord, WAITERS_MAX, WaitKind, WaiterKey, WaiterList, WaiterRecord,
 };
 
-use super::greeting::{
-    FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
-    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_INCIDENTS,
-    FEATURE_SETTINGS, FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_SPACE_QUERIES,
-    FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_VERSIONS, FEATURE_WATCH, FEATURE_WRITE_BACK,
-};
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
 use crate::format::bad_data::BadRange;
-use crate::format::features::{
-    INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOT_HOLDS,
-    INCOMPAT_SNAPSHOTS,
-};
+use crate::format::features::{INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS};
 use crate::format::file_set::FileRanges;
 use crate::format::health_block::{KnownReplica, StoredHealth};
 use crate::format::incident::Incident;
@@ -210,27 +201,27 @@ messages! {
         ///
         /// * Request: the sender's `ClientInfo`.
         /// * Reply: nothing, immediately.
-        SetClientInfo = 15, ONE.term_scoped().requires(FEATURE_CLIENT_INFO),
+        SetClientInfo = 15, ONE.term_scoped(),
             (info: ClientInfo) -> ();
         /// Lists client information.
         ///
         /// * Request: the first client ID.
         /// * Reply: up to 16 `ClientInfo`s, by ID, without the clients that sent none. An empty
         ///   list is the end.
-        ListClientInfo = 16, ONE.for_admin().requires(FEATURE_CLIENT_INFO),
+        ListClientInfo = 16, ONE.for_admin(),
             (from: ClientId) -> (infos: ClientInfoList<'p>);
         /// Requests, reports and releases flock(2) and fcntl(2) locks.
         ///
         /// * Request: up to 32 `FileLockRecord`s.
         /// * Reply: as many `FileLockRecord`s, immediately. Each answers the record at the same
         ///   index.
-        FileLocks = 17, ONE.term_scoped().mounted().requires(FEATURE_FILE_LOCKS),
+        FileLocks = 17, ONE.term_scoped().mounted(),
             (requests: FileLockList<'p>) -> (replies: FileLockList<'p>);
         /// Lists the holders and waiters of a file's flock(2) and fcntl(2) locks.
         ///
         /// * Request: a `HoldersRecord`.
         /// * Reply: up to 32 `FileLockRecord`s, immediately.
-        Holders = 18, ONE.for_admin().requires(FEATURE_HOLDERS),
+        Holders = 18, ONE.for_admin(),
             (query: HoldersRecord) -> (holders: FileLockList<'p>);
         /// Changes the settings.
         ///
@@ -241,7 +232,7 @@ messages! {
         /// * Errors: `Io` if the spare super block was not written; `Invalid` if the change is
         ///   invalid; `Busy` if another is in progress; `Stale` if the settings have changed;
         ///   `BadFeature` if a feature is unsupported.
-        Configure = 19, ONE.term_scoped().for_admin().requires(FEATURE_SETTINGS),
+        Configure = 19, ONE.term_scoped().for_admin(),
             (wanted: Settings) -> (obstacles: ObstacleList<'p>);
         /// Reports a block that is corrupt or unreadable.
         ///
@@ -249,13 +240,13 @@ messages! {
         /// * Reply: the verdict, once the leader has checked the block.
         /// * Errors: `Invalid` if the address is invalid; `Busy` if the client must resend it
         ///   later; `TooMany` if the list is full.
-        ReportBadBlock = 20, ONE.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
+        ReportBadBlock = 20, ONE.term_scoped().for_admin(),
             (bad: BadBlock) -> (verdict: Verdict);
         /// Requests the first listed bad block at or after an address.
         ///
         /// * Request: the address.
         /// * Reply: a `BadBlockSummary`, then the block's `BadBlockRecord` if there is one.
-        ListBadBlocks = 21, SHARED.for_admin().requires(FEATURE_BAD_BLOCKS),
+        ListBadBlocks = 21, SHARED.for_admin(),
             (from: u64) -> (entry: BadBlockEntry);
         /// Reports that a scrub has read all metadata and reported all bad blocks.
         ///
@@ -263,12 +254,12 @@ messages! {
         /// * Reply: nothing, once the findings are durable, and the leader has tried to store the
         ///   time.
         /// * Errors: if there are findings, as for [`Kind::ReportIncident`].
-        ScrubFinished = 22, SHARED.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
+        ScrubFinished = 22, SHARED.term_scoped().for_admin(),
             (scrub: ScrubRecord) -> ();
         /// Requests the confirmed settings.
         ///
         /// * Reply: a `SettingsRecord`.
-        GetSettings = 23, SHARED.for_admin().requires(FEATURE_SETTINGS), () -> (settings: Settings);
+        GetSettings = 23, SHARED.for_admin(), () -> (settings: Settings);
         /// Replaces the client's declaration of the files that it writes. Sent only after a
         /// [`Kind::RetainedFiles`].
         ///
@@ -290,12 +281,12 @@ messages! {
         /// Requests what the leader knows about evictions, its link and a freeze.
         ///
         /// * Reply: a `HealthRecord`.
-        Health = 29, SHARED.for_admin().requires(FEATURE_HEALTH), () -> (health: Health);
+        Health = 29, SHARED.for_admin(), () -> (health: Health);
         /// Freezes the volume.
         ///
         /// * Request: a `FreezeRecord`.
         /// * Reply: a `FreezeReportRecord`, once no node writes.
-        Freeze = 30, ONE.term_scoped().for_admin().requires(FEATURE_FREEZE),
+        Freeze = 30, ONE.term_scoped().for_admin(),
             (request: FreezeRequest) -> (report: FreezeReport);
         /// Ends a freeze.
         ///
@@ -303,13 +294,13 @@ messages! {
         ///   succeeds only if it ends that freeze.
         /// * Reply: a `FreezeReportRecord`, once it is known whether the freeze has held.
         /// * Errors: `Busy` if another thaw is in progress.
-        Thaw = 31, ONE.term_scoped().for_admin().requires(FEATURE_FREEZE),
+        Thaw = 31, ONE.term_scoped().for_admin(),
             (token: u64) -> (report: FreezeReport);
         /// Requests the client's shard of the usage counters. Sent only on a volume with the
         /// feature `quotas` or `archive`.
         ///
         /// * Reply: a `ShardRecord`, once the assignment is durable.
-        Shard = 33, ONE.mounted().on_volume(INCOMPAT_QUOTAS | INCOMPAT_ARCHIVE),
+        Shard = 33, ONE.mounted(),
             () -> (grant: ShardGrant);
         /// Announces committed changes of quota limits, or the need for current counters.
         ///
@@ -320,14 +311,14 @@ messages! {
         ///
         /// * Request: a `TrimRequestRecord`.
         /// * Reply: a `TrimLoanRecord`, then up to 24 `Extent`s, once the loan is durable.
-        Trim = 35, ONE.term_scoped().mounted().requires(FEATURE_TRIM).on_volume(INCOMPAT_SETTINGS),
+        Trim = 35, ONE.term_scoped().mounted(),
             (request: TrimRequest) -> (loan: TrimLoan<'p>);
         /// Reports the client's waiters for offline data that are new, due for renewal, or have
         /// ended.
         ///
         /// * Request: up to 64 `WaiterRecord`s.
         /// * Reply: the `WaiterRecord`s of those that were refused, each with its error.
-        ReportWaiters = 40, ONE.term_scoped().mounted().on_volume(INCOMPAT_ARCHIVE),
+        ReportWaiters = 40, ONE.term_scoped().mounted(),
             (report: WaiterList<'p>) -> (refused: WaiterList<'p>);
         /// Lists the waiters of all clients.
         ///
@@ -343,16 +334,16 @@ messages! {
         /// Waits for the next event that concerns waiters.
         ///
         /// * Reply: up to 64 `WaiterRecord`s of the client, for files that were staged.
-        WatchWaiters = 43, ONE.term_scoped().mounted().requires(FEATURE_WATCH),
+        WatchWaiters = 43, ONE.term_scoped().mounted(),
             () -> (staged: WaiterList<'p>);
         /// Fetches a mount's activity.
         ///
         /// * Request: an `ActivityQuery`.
         /// * Reply: the mount's reply to [`Kind::ReportActivity`], if and when it comes: an
         ///   `ActivityRecord` with its `TrafficRecord`, `AwaitedLockRecord`s and `ExportRecord`s.
-        /// * Errors: `NotFound` unless the client is mounted and connected; `BadFeature` if it is
-        ///   too old; `Busy` if it has yet to answer another query.
-        GetActivity = 44, ONE.term_scoped().for_admin().requires(FEATURE_ACTIVITY),
+        /// * Errors: `NotFound` unless the client is mounted and connected; `Busy` if it has yet
+        ///   to answer another query.
+        GetActivity = 44, ONE.term_scoped().for_admin(),
             (query: ActivityQuery) -> (activity: Activity<'p>);
         /// Creates a snapshot. A request with the name and the token of a ready one succeeds.
         ///
@@ -361,18 +352,8 @@ messages! {
         /// * Errors: `Exists` if the name is taken; `Busy` if the request must be repeated later;
         ///   `TooMany` at a limit; `NoSpace`; `Invalid` if the name or a view is invalid.
         CreateSnapshot = 45,
-            ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),
+            ONE.term_scoped().for_admin().on_volume(INCOMPAT_SNAPSHOTS),
             (request: &'p CreateSnapshotRecord) -> (report: FreezeReport);
-        /// Deletes a snapshot. It is listed until its blocks are freed.
-        ///
-        /// * Request: its era.
-        /// * Reply: nothing, once that is durable and no connected mount shows it. The leader
-        ///   waits at most 5 s for those.
-        /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later;
-        ///   `InUse` if it has a hold or is mounted.
-        DeleteSnapshot = 46,
-            ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),
-            (era: u64) -> ();
         /// Lists snapshots.
         ///
         /// * Request: the first era.
@@ -380,7 +361,7 @@ messages! {
         ///   the end.
         /// * Errors: `Busy` if the request must be repeated later; `Io` or `Corrupt` if the records
         ///   cannot be read.
-        ListSnapshots = 47, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS),
+        ListSnapshots = 47, ONE.term_scoped().for_admin(),
             (from: u64) -> (snapshots: SnapshotList<'p>);
         /// Adds a range to the list of bad data. An unreadable range is added from the first block
         /// on that the leader cannot read either, if there is one among its first 512.
@@ -389,7 +370,7 @@ messages! {
         /// * Reply: nothing, once the list is durable.
         /// * Errors: `Invalid` if the range is outside the volume; `Busy` if the request must be
         ///   repeated later; `Io` if the list cannot be read or written.
-        RecordBadData = 48, ONE.term_scoped().for_admin().requires(FEATURE_BAD_DATA),
+        RecordBadData = 48, ONE.term_scoped().for_admin(),
             (range: BadRange) -> ();
         /// Removes exactly this entry from the list of bad data, if it is there.
         ///
@@ -397,26 +378,30 @@ messages! {
         /// * Reply: nothing, once the list is durable.
         /// * Errors: `Busy` if the request must be repeated later; `Io` if the list cannot be read
         ///   or written.
-        ForgetBadData = 49, ONE.term_scoped().for_admin().requires(FEATURE_BAD_DATA),
+        ForgetBadData = 49, ONE.term_scoped().for_admin(),
             (range: BadRange) -> ();
         /// Replaces the client's report of its trouble, which the leader keeps for 10 s.
         ///
         /// * Request: a `TroubleRecord`.
         /// * Reply: nothing.
-        ReportTrouble = 52, ONE.term_scoped().requires(FEATURE_TROUBLE),
+        ReportTrouble = 52, ONE.term_scoped(),
             (trouble: &'p TroubleRecord) -> ();
         /// Fetches the next report of trouble.
         ///
         /// * Request: the first client ID.
         /// * Reply: a `TroubleRecord`, which is all zeros at the end.
-        NextTrouble = 53, ONE.term_scoped().for_admin().requires(FEATURE_TROUBLE),
+        NextTrouble = 53, ONE.term_scoped().for_admin(),
             (from: ClientId) -> (trouble: &'p TroubleRecord);
-        /// Places or releases a hold on a snapshot, or deletes it.
+        /// Places or releases a hold on a snapshot, or deletes it. A deleted snapshot is listed
+        /// until its blocks are freed. The number 46 is not used again.
         ///
         /// * Request: a `SnapshotChangeRecord`.
-        /// * Reply: nothing, once that is durable. A deletion waits as [`Kind::DeleteSnapshot`].
-        /// * Errors: as for that request; `BadFeature` for a hold without `snapshot-holds`.
-        ChangeSnapshot = 54, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+        /// * Reply: nothing, once that is durable. After a deletion the leader also waits, for at
+        ///   most 5 s, until no connected mount shows the snapshot.
+        /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later;
+        ///   `InUse` if it has a hold or is mounted; `BadFeature` for a hold without
+        ///   `snapshot-holds`.
+        ChangeSnapshot = 54, ONE.term_scoped().for_admin(),
             (change: SnapshotChange) -> ();
         /// Replaces the schedule of the snapshots, if it has the version that the request names.
         ///
@@ -424,14 +409,14 @@ messages! {
         /// * Reply: the record that is stored, once it is durable.
         /// * Errors: `Busy` if the request must be repeated later; `Io` if the admin block cannot
         ///   be read or written.
-        StoreSchedule = 55, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+        StoreSchedule = 55, ONE.term_scoped().for_admin(),
             (wanted: Schedule<'p>) -> (stored: Schedule<'p>);
         /// Fetches the time of `.snapshots`, which rises with each change of the ready snapshots.
         ///
         /// * Request: nothing.
         /// * Reply: nanoseconds since 1970.
         /// * Errors: as for [`Kind::ListSnapshots`].
-        SnapshotsTime = 56, ONE.term_scoped().requires(FEATURE_SNAPSHOT_HOLDS),
+        SnapshotsTime = 56, ONE.term_scoped(),
             () -> (time_ns: u64);
         /// Holds a snapshot until the client has left or is evicted.
         ///
@@ -444,52 +429,52 @@ messages! {
         ///
         /// * Request: the first client ID.
         /// * Reply: a `SnapshotMount`, which is all zeros at the end.
-        NextSnapshotMount = 58, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+        NextSnapshotMount = 58, ONE.term_scoped().for_admin(),
             (from: ClientId) -> (mount: SnapshotMount);
         /// Asks which blocks of a cloned extent have one reference, and removes their record.
         ///
         /// * Request: an `UnshareRecord` with the extent, and a block of it.
         /// * Reply: an `UnshareRecord` with such blocks around that one, once the removal is
         ///   durable. It has none if that block is shared.
-        Unshare = 59, ONE.term_scoped().mounted().requires(FEATURE_SPACE_QUERIES),
+        Unshare = 59, ONE.term_scoped().mounted(),
             (cloned: UnshareRecord) -> (unshared: UnshareRecord);
         /// Asks how much space is free in extents of at least 32 blocks.
         ///
         /// * Request: nothing.
         /// * Reply: the blocks, or 2^64 - 1 if they have not been scarce in this term.
-        LongBlocks = 60, ONE.term_scoped().for_admin().requires(FEATURE_SPACE_QUERIES),
+        LongBlocks = 60, ONE.term_scoped().for_admin(),
             () -> (blocks: u64);
         /// Reports a write that may have changed a file's data but not its version. It precedes the
         /// release of that file's lock.
         ///
         /// * Reply: nothing, immediately.
-        UnversionedWrite = 61, SHARED.term_scoped().requires(FEATURE_VERSIONS), () -> ();
+        UnversionedWrite = 61, SHARED.term_scoped(), () -> ();
         /// Adds incidents to the health block.
         ///
         /// * Request: an `Incident`, as on the disk.
         /// * Reply: nothing, once the health block is durable.
         /// * Errors: `Busy` if the request must be repeated later; `Io` if the health block cannot
         ///   be read or written.
-        ReportIncident = 62, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+        ReportIncident = 62, ONE.term_scoped().for_admin(),
             (incident: &'p Incident) -> ();
         /// Removes exactly this entry from the health block, if it is there. For lost metadata, the
         /// leader also takes the lost blocks off its list.
         ///
         /// * Request: an `Incident`.
         /// * Reply and errors: as for [`Kind::ReportIncident`].
-        AcceptIncident = 63, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+        AcceptIncident = 63, ONE.term_scoped().for_admin(),
             (incident: &'p Incident) -> ();
         /// Notes that an update of a replica has begun or succeeded, or that it is retired.
         ///
         /// * Request: a `KnownReplica`, as on the disk.
         /// * Reply and errors: as for [`Kind::ReportIncident`]; `TooMany` if there is no room.
-        NoteReplica = 64, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+        NoteReplica = 64, ONE.term_scoped().for_admin(),
             (replica: &'p KnownReplica) -> ();
         /// Fetches the health block's contents, including those that are not durable yet.
         ///
         /// * Reply: a `StoredHealth`, as on the disk.
         /// * Errors: `Busy` while the leader loads it; `Io` if it cannot be read.
-        GetStoredHealth = 65, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+        GetStoredHealth = 65, ONE.term_scoped().for_admin(),
             () -> (stored: &'p StoredHealth);
     }
 
@@ -528,7 +513,7 @@ messages! {
         ///
         /// * Request: a `SettingsNoticeRecord`.
         /// * Reply: a `ReadinessRecord`.
-        SettingsNotify = 134, ONE.term_scoped().requires(FEATURE_SETTINGS),
+        SettingsNotify = 134, ONE.term_scoped(),
             (notice: SettingsNotice) -> (readiness: Readiness);
         /// Asks the client to preempt a host.
         ///
@@ -548,7 +533,7 @@ messages! {
         /// * Request: the milliseconds after which the client resumes by itself.
         /// * Reply: nothing, once the client has committed everything and writes nothing.
         /// * Errors: `Busy` if the freeze ended first; `Stopping` if the client's farewell follows.
-        Quiesce = 138, ONE.term_scoped().requires(FEATURE_FREEZE), (ms: u64) -> ();
+        Quiesce = 138, ONE.term_scoped(), (ms: u64) -> ();
         /// Lets the client write again.
         ///
         /// * Reply: nothing, immediately.
@@ -565,7 +550,7 @@ messages! {
         /// * Request: an `ActivityQuery`.
         /// * Reply: an `ActivityRecord` with its `TrafficRecord`, up to 16 `AwaitedLockRecord`s,
         ///   then up to 8 `ExportRecord`s, by inode. A list of exports that is not full is the end.
-        ReportActivity = 141, ONE.term_scoped().requires(FEATURE_ACTIVITY),
+        ReportActivity = 141, ONE.term_scoped(),
             (query: ActivityQuery) -> (activity: Activity<'p>);
         /// Delivers a new horizon, and makes the client forget the list of snapshots.
         ///
@@ -578,13 +563,13 @@ messages! {
         /// * Request: the milliseconds after which pages can become dirty again.
         /// * Reply: nothing, once no page can be dirty.
         /// * Errors: as for `Quiesce`.
-        WriteBack = 143, ONE.term_scoped().requires(FEATURE_WRITE_BACK), (ms: u64) -> ();
+        WriteBack = 143, ONE.term_scoped(), (ms: u64) -> ();
         /// Says that files whose locks the client lacks may have new data under their old version.
         /// It follows each greeting, and precedes the grants of such locks.
         ///
         /// * Request: 1 if every further such change will be announced too, otherwise 0.
         /// * Reply: nothing, immediately.
-        VersionsNotify = 145, SHARED.term_scoped().requires(FEATURE_VERSIONS),
+        VersionsNotify = 145, SHARED.term_scoped(),
             (are_reliable: u64) -> ();
         /// Requests a compaction. [`Kind::Compacted`] reports the result.
         ///
@@ -593,8 +578,7 @@ messages! {
         /// * Reply: nothing, immediately: the compaction has started. After an error it never
         ///   starts.
         Compact = 144, ONE.term_scoped(), (compact: Compact<'p>) -> ();
-        /// Grants the lock of an inode group without some of its inodes. Sent only on a volume with
-        /// the feature `inode-locks`.
+        /// Grants the lock of an inode group without some of its inodes.
         ///
         /// * Request: the grant's `LockRecord`, a `RootRecord`, and 128 bytes in which bit n is set
         ///   if the grant excludes the group's n-th inode.
@@ -714,23 +698,6 @@ impl Kind {
     #[must_use]
     pub const fn is_for_admin(self) -> bool {
         self.properties().is_for_admin
-    }
-
-    /// The feature with which the receiver must have greeted; 0 if it needs none.
-    #[must_use]
-    pub const fn feature(self) -> u64 {
-        self.properties().feature
-    }
-
-    /// The features of the greeting that any kind requires.
-    #[must_use]
-    pub const fn all_features() -> u64 {
-        let (mut features, mut index) = (0, 0);
-        while index < Kind::ALL.len() {
-            features |= Kind::ALL[index].properties().feature;
-            index += 1;
-        }
-        features
     }
 
     /// Checks the preconditions of a client's request, given whether its sender is mounted.

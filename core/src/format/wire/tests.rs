@@ -348,7 +348,7 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
     ]
 }
 
-fn snapshot_messages() -> [(&'static str, Vec<u8>); 12] {
+fn snapshot_messages() -> [(&'static str, Vec<u8>); 10] {
     use super::message::{
         CreateSnapshotRecord, FreezeResult, ManifestRoot, SnapshotAction, SnapshotChange,
         SnapshotList,
@@ -361,8 +361,6 @@ fn snapshot_messages() -> [(&'static str, Vec<u8>); 12] {
     [
         ("request createsnapshot", payload(&ClientRequest::CreateSnapshot(&request))),
         ("answer createsnapshot", payload(&ServerAnswer::CreateSnapshot(done))),
-        ("request deletesnapshot", payload(&ClientRequest::DeleteSnapshot(7))),
-        ("answer deletesnapshot", payload(&ServerAnswer::DeleteSnapshot)),
         ("request changesnapshot", payload(&ClientRequest::ChangeSnapshot(change))),
         ("answer changesnapshot", payload(&ServerAnswer::ChangeSnapshot)),
         ("request snapshotstime", payload(&ClientRequest::SnapshotsTime)),

@@ -29,8 +29,6 @@ macro_rules! with_data_cache_mutants {
             EndUnannounced,
             /// Nor that a client has left, which may have dropped its changes.
             WithdrawalUnannounced,
-            /// The leader calls data versions reliable while an older mount is connected.
-            OlderMountsTrusted,
             /// A reclaimable page serves a read after the kernel has discarded it.
             ReclaimUnnoticed,
             /// A reclaimable page is tested only before it is copied.

@@ -6,8 +6,8 @@ use super::ServerSessions;
 use super::connection::{Phase, Slot};
 use super::member::{Member, Occupant, SessionId};
 use crate::format::ClientId;
-use crate::format::wire::greeting::{Admission, Greeting, Role};
-use crate::format::wire::{ErrorCode, Kind};
+use crate::format::wire::ErrorCode;
+use crate::format::wire::greeting::{Admission, FEATURES_REQUIRED, Greeting, Role};
 use crate::net::End;
 use crate::net::greeting::Responder;
 use outrider_hal::{Instant, StreamId};
@@ -34,11 +34,10 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// Whether a peer knows requests of this kind. `None` unless it is waiting for admission.
+    /// Whether the peer that is waiting for admission lacks a part of the protocol.
     #[must_use]
-    pub fn knows(&self, stream: StreamId, kind: Kind) -> Option<bool> {
-        let (_, responder) = self.waiting(stream)?;
-        Some(responder.features() & kind.feature() == kind.feature())
+    pub fn is_too_old(&self, stream: StreamId) -> bool {
+        self.waiting(stream).is_some_and(|(_, peer)| FEATURES_REQUIRED & !peer.features() != 0)
     }
 
     /// Admits an admin connection, which requests reports or a pin.
@@ -147,7 +146,6 @@ impl ServerSessions<'_> {
             self.end(old.into(), End::Replaced);
         }
         let member = &mut self.members[index];
-        member.session.withdraw_unknown(responder.features());
         let admission = Admission {
             client: match member.occupant {
                 Occupant::Client(client) => client,

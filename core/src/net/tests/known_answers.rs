@@ -3,7 +3,7 @@
 
 use super::std::format;
 use super::std::string::String;
-use crate::format::wire::greeting::{Admission, FEATURE_ONE_DEVICE, Greeting, Role};
+use crate::format::wire::greeting::{Admission, Greeting, Role};
 use crate::format::{ClientId, Term};
 use crate::net::greeting::{Initiator, Responder};
 use crate::net::{Cluster, ClusterKey};
@@ -16,7 +16,9 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn greeting_has_fixed_proofs_and_seeds() {
     let mut cluster = Cluster::new(7, ClusterKey([3; 32]));
-    (cluster.features, cluster.server.0) = (FEATURE_ONE_DEVICE, [4; 16]);
+    cluster.features = 1;
+    cluster.features_required = 0;
+    cluster.server.0 = [4; 16];
     let greeting = Greeting {
         role: Role::Mount,
         farewell: false,

@@ -32,7 +32,6 @@ struct Rig {
     /// The voter is paused for this long after it has read a root.
     pause: Duration,
     /// The settings are enabled when the voter reads a root, once a copy is confirmed to be bad.
-    enables_settings: bool,
     written: Vec<BlockNo>,
     events: Vec<SuperEvent>,
 }
@@ -63,17 +62,7 @@ impl Rig {
         let voter = Voter::new(config, identity, blocks).unwrap();
         let (written, events, pause) = (Vec::new(), Vec::new(), Duration::ZERO);
         let now = Instant(1);
-        let mut rig = Rig {
-            voter,
-            disk,
-            volume,
-            now,
-            unreadable: None,
-            pause,
-            enables_settings: false,
-            written,
-            events,
-        };
+        let mut rig = Rig { voter, disk, volume, now, unreadable: None, pause, written, events };
         rig.run(5);
         assert!(rig.leads());
         rig.written.clear();
@@ -103,9 +92,6 @@ impl Rig {
                 if is_root {
                     self.now = self.now.plus(self.pause);
                 }
-                if is_root && self.enables_settings && self.voter.bad_super_block().is_some() {
-                    self.enable_settings();
-                }
             }
             while let Some(notice) = self.voter.poll_notice(self.now) {
                 if let Notice::Deposed(..) = notice {
@@ -114,18 +100,6 @@ impl Rig {
             }
             self.events.extend(core::iter::from_fn(|| self.voter.poll_super_event()));
         }
-    }
-
-    /// Does what the leader does for `outrider enable settings`.
-    fn enable_settings(&mut self) {
-        let (old, mut block) = (self.volume.with_features(0), Block::ZERO);
-        for blkno in [SPARE, SUPER_BLKNO] {
-            old.with_settings_enabled().seal(&mut block, blkno);
-            self.put(blkno, block.clone());
-        }
-        self.voter.learn_settings(old.settings());
-        self.voter.enable_settings();
-        self.enables_settings = false;
     }
 
     fn transfer(&mut self, op: &mut BlockOp<'static>) -> Result<(), IoError> {
@@ -236,23 +210,6 @@ fn newer_super_rewritten_caught() {
     assert!(!is_rewritten());
     activate(Some(Mutant::NewerSuperRewritten));
     assert!(is_rewritten());
-    activate(None);
-}
-
-#[test]
-fn old_super_resealed_caught() {
-    let is_overwritten = |blkno| {
-        let mut rig = Rig::leading(true);
-        rig.put(blkno, NOISE);
-        rig.voter.check_spare();
-        rig.enables_settings = true;
-        rig.run(40);
-        assert!(rig.leads() && rig.voter.has_settings());
-        rig.wrote_a_copy()
-    };
-    assert!(!is_overwritten(SUPER_BLKNO) && !is_overwritten(SPARE));
-    activate(Some(Mutant::OldSuperResealed));
-    assert!(is_overwritten(SUPER_BLKNO) && is_overwritten(SPARE));
     activate(None);
 }
 

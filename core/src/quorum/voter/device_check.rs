@@ -84,10 +84,8 @@ impl<'m> DeviceCheck<'m> {
         may_write: bool,
     ) -> bool {
         let Some(Step::Write(target)) = self.step.filter(|_| self.is_idle()) else { return false };
-        let good = self.blocks[source_of(target)].as_deref();
-        let skips = !(may_write
-            && self.copies.is_evidence_fresh(now, expected)
-            && good.is_some_and(|good| expected.has_generation(good)));
+        let has_source = self.blocks[source_of(target)].is_some();
+        let skips = !(may_write && has_source && self.copies.is_evidence_fresh(now, expected));
         if skips {
             self.step = None;
         }

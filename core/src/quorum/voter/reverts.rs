@@ -73,7 +73,7 @@ impl Voter<'_> {
             self.memory = Memory::Checking;
         }
         self.writing = Writing::DeviceCheck(now);
-        self.known.wants_size = self.has_settings();
+        self.known.wants_size = self.settings().is_some();
         self.device_check.begin(self.check_context());
     }
 

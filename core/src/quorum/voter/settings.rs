@@ -6,19 +6,13 @@
 //!   confirmed commit, or from a quorum block. Their rank never decreases.
 //! * A voter whose device is smaller than the volume does not claim, and no leader steps down for
 //!   it. It stands by until its device has grown.
-//! * A voter that sees the generation to which [enabling](ONLINE_GENERATIONS) the settings leads
-//!   adopts it. That super block differs from its own in nothing else.
-//! * A program without the settings takes a quorum block with them for corrupt, so it is never
-//!   elected beside one. To let it end with a clear message instead, no block has the settings
-//!   while it may be running, until the first change.
 
 use super::{Refusal, Slots, Voter};
 use crate::format::Term;
-use crate::format::features::{INCOMPAT_KNOWN, INCOMPAT_SETTINGS};
+use crate::format::features::INCOMPAT_KNOWN;
 use crate::format::layout::spare_blkno;
 use crate::format::quorum::{Published, Slot, SlotRecord};
 use crate::format::settings::Settings;
-use crate::format::super_block::ONLINE_GENERATIONS;
 use crate::mutant;
 use outrider_hal::Instant;
 
@@ -46,12 +40,6 @@ impl Voter<'_> {
         self.known.settings.as_ref()
     }
 
-    /// Whether the volume has the feature `settings`, possibly since the voter started.
-    #[must_use]
-    pub fn has_settings(&self) -> bool {
-        self.settings().is_some_and(|settings| settings.features & INCOMPAT_SETTINGS != 0)
-    }
-
     /// Records the settings of the super block or of a confirmed commit, to be published by the
     /// next write. Ignored if newer ones are known.
     pub fn learn_settings(&mut self, settings: &Settings) {
@@ -60,17 +48,6 @@ impl Voter<'_> {
             self.config.spare = spare_blkno(settings.blocks);
             self.adopt_voters(Slots::from_mask(settings.voters));
         }
-    }
-
-    /// Adopts the configuration that results from enabling the feature `settings`. The super block
-    /// must have it durably.
-    pub fn enable_settings(&mut self) {
-        let Some(old) = self.known.settings.filter(|_| !self.has_settings()) else { return };
-        let generation = self.config.config_gen.saturating_add(ONLINE_GENERATIONS);
-        self.config.config_gen = generation;
-        let features = old.features | INCOMPAT_SETTINGS;
-        self.learn_settings(&Settings { generation, features, ..old });
-        self.write_again();
     }
 
     /// Whether the owner should measure the device and call
@@ -112,9 +89,10 @@ impl Voter<'_> {
         self.small_device().is_some()
     }
 
-    /// Refuses the voter, because the newest root has these unknown features.
-    pub fn refuse_features(&mut self, now: Instant, unknown: u64) {
-        self.refuse(now, Refusal::UnknownFeatures(unknown));
+    /// Refuses the voter for a reason that its owner has found as the leader.
+    pub fn stop_serving(&mut self, now: Instant, reason: Refusal) {
+        assert!(reason.still_owns_slot(), "only the voter finds that its slot is another's");
+        self.refuse(now, reason);
     }
 
     /// Makes a leader start a scan as soon as none is in progress.
@@ -137,14 +115,10 @@ impl Voter<'_> {
 
     /// Takes over what the last scan shows of the settings.
     pub(super) fn record_settings(&mut self) {
-        let enabled = self.config.config_gen.checked_add(ONLINE_GENERATIONS);
         for slot in Slot::ALL {
             let Some(record) = self.scan.view(slot).record().copied() else { continue };
-            if Some(record.config_gen) == enabled {
-                self.enable_settings();
-            }
             if let Some(published) = record.published
-                && self.has_settings()
+                && self.settings().is_some()
                 && published.settings.generation == self.config.config_gen
             {
                 self.learn_settings(&published.settings);
@@ -174,15 +148,9 @@ impl Voter<'_> {
                 .is_none_or(|(device, settings)| device >= settings.blocks)
     }
 
-    /// The part of the own record that only a volume with the feature `settings` has.
+    /// The part of the own record that describes the settings.
     pub(super) fn published(&self) -> Option<Published> {
-        let settings = self.known.settings.filter(|_| self.has_settings())?;
-        let is_behind = |record: &SlotRecord| {
-            record.config_gen < self.config.config_gen && self.is_live(record)
-        };
-        if settings.sequence == 0 && self.others().any(is_behind) {
-            return None;
-        }
+        let settings = self.known.settings?;
         let (device_blocks, address) = (self.known.device_blocks, self.membership.address);
         let (features_known, is_preemptible) = (INCOMPAT_KNOWN, self.known.is_preemptible);
         Some(Published { settings, device_blocks, features_known, is_preemptible, address })

@@ -148,13 +148,6 @@ impl Expected {
         }
     }
 
-    /// Whether a copy that was current when it was read still is. Enabling the settings changes the
-    /// generation of a running voter.
-    pub(super) fn has_generation(&self, block: &Block) -> bool {
-        mutant!(OldSuperResealed => return true);
-        header(block).seq.get() == self.generation
-    }
-
     /// Turns the good copy into the one at `blkno`.
     pub(super) fn reseal(&self, block: &mut Block, blkno: BlockNo) {
         block::seal(block, &self.unseeded(), Magic::Super, blkno, self.generation);

@@ -8,16 +8,9 @@
 
 use super::Clients;
 use crate::format::ClientId;
+use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Activity, ActivityQuery, ServerAnswer, ServerRequest};
-use crate::format::wire::{ErrorCode, Kind};
-use crate::net::ServerSessions;
 use crate::server::asked::Asked;
-use outrider_hal::StreamId;
-
-/// Whether the client that greets on this connection can be asked.
-pub(in crate::server) fn reports_activity(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
-    sessions.knows(stream, Kind::ReportActivity) == Some(true)
-}
 
 impl Clients<'_> {
     /// Passes a query on to its mount.
@@ -32,9 +25,6 @@ impl Clients<'_> {
         let member = self.members.find(client).filter(|it| it.is_mounted());
         let session = self.sessions.find(client).filter(|it| self.sessions.is_up(*it));
         let (member, session) = member.zip(session).ok_or(ErrorCode::NotFound)?;
-        if !member.reports_activity {
-            return Err(ErrorCode::BadFeature);
-        }
         let request = ServerRequest::ReportActivity(query);
         self.sessions.request(session, &request).map_err(|_| ErrorCode::Busy)?;
         member.activity_waiter = Some(asked);

@@ -64,7 +64,7 @@ impl<'m> EpochWriter<'m> {
         volume: &Super,
         members: &Members<'_>,
     ) -> Option<BlockOp<'m>> {
-        let term = serving.filter(|_| volume.has_journals())?;
+        let term = serving?;
         self.block.as_ref()?;
         if core::mem::replace(&mut self.term, term) != term {
             self.step = Step::Read;

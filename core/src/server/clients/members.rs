@@ -104,17 +104,11 @@ pub(in crate::server) struct Member {
     pub(in crate::server) is_preemptible: bool,
     /// The fence request to answer when the client is removed.
     pub(in crate::server) fence_waiter: Option<Asked>,
-    /// Its version takes part in a freeze.
-    pub(in crate::server) can_freeze: bool,
-    /// Its version writes back its pages in a step of their own.
-    pub(in crate::server) can_write_back: bool,
     /// Whether it is owed a notice about data versions.
     pub(in crate::server) versions: Recipient,
     /// It has requested or recovered a write lock in this term.
     pub(in crate::server) is_writer: bool,
-    /// Its version reports its activity.
-    pub(in crate::server) reports_activity: bool,
-    /// The query that gets its next such report.
+    /// The query that gets its next report of activity.
     pub(in crate::server) activity_waiter: Option<Asked>,
     /// The blocks that it was sent with its grants.
     pub(in crate::server) forwarded: Forwarded,
@@ -145,8 +139,6 @@ pub(in crate::server) struct Member {
 /// What a client has been told about the settings in this term, and its answer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::server) struct Notices {
-    /// It has greeted without support for notices.
-    pub(in crate::server) is_too_old: bool,
     /// The version of the last notice since its last greeting; 0 if none.
     pub(in crate::server) sent: u64,
     /// Its answer to that notice.
@@ -156,8 +148,8 @@ pub(in crate::server) struct Notices {
 impl Notices {
     /// Called before the client is admitted. A new process may have resumed the session, so it
     /// needs a notice again.
-    pub(in crate::server) fn on_greeted(&mut self, has_support: bool) {
-        (self.sent, self.is_too_old) = (0, !has_support);
+    pub(in crate::server) fn on_greeted(&mut self) {
+        self.sent = 0;
     }
 
     /// The client's answer to this version of the notice.
@@ -312,11 +304,8 @@ impl Member {
             is_fenced: false,
             is_preemptible: false,
             fence_waiter: None,
-            can_freeze: false,
-            can_write_back: false,
             is_writer: false,
             versions: Recipient::Absent,
-            reports_activity: false,
             activity_waiter: None,
             forwarded: Forwarded::default(),
             quiescence: Quiescence::Running,

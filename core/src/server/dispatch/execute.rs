@@ -323,10 +323,7 @@ impl Server<'_> {
                 Ok(Progress::Done)
             }
             Work::Loan => {
-                let mut request = parse_loan_request(payload)?;
-                if !config.volume.has_journals() {
-                    request.journal_blocks = 0;
-                }
+                let request = parse_loan_request(payload)?;
                 let lent = loan(&mut cx, client, &request, state);
                 if let Some(member) = members.find(client) {
                     member.lent =

@@ -1,15 +1,15 @@
 //! Greetings: which connections are admitted, and as which client.
 
 use crate::format::ClientId;
+use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Greeting, Role};
-use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
+use crate::quorum::Refusal;
 use crate::server::Server;
-use crate::server::clients::activity::reports_activity;
 use crate::server::clients::members::{Member, MemberState};
-use crate::server::freeze::{can_freeze, can_write_back};
+use crate::server::clients::version_notices::Recipient;
+use crate::server::events::ServerEvent;
 use crate::server::request::table::{Stage, Work};
-use crate::server::settings::SettingsState;
 use outrider_hal::{Instant, StreamId};
 
 impl Server<'_> {
@@ -17,6 +17,9 @@ impl Server<'_> {
         match greeting.role {
             Role::Mount | Role::Admin if self.serving().is_none() => {
                 self.clients.sessions.refuse(now, stream, ErrorCode::NotLeader);
+            }
+            Role::Mount | Role::Admin if self.clients.sessions.is_too_old(stream) => {
+                self.refuse_old_program(now, stream, greeting);
             }
             Role::Mount => {
                 if let Err(error) = self.greet(now, stream, greeting) {
@@ -45,6 +48,25 @@ impl Server<'_> {
         }
     }
 
+    /// Refuses a peer that lacks a part of the protocol.
+    ///
+    /// A client that is already mounted could never join this term, so the leader would evict it
+    /// and discard its changes. The server stops instead, and leaves the volume to one of the
+    /// client's own release.
+    fn refuse_old_program(&mut self, now: Instant, stream: StreamId, greeting: &Greeting) {
+        self.log.counters.refused += 1;
+        self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
+
+        let mut members = self.clients.members.all().iter();
+        let mounted = members.find(|member| member.is_mounted() && member.nonce == greeting.nonce);
+        mutant!(OldMountEvicted => let mounted = None::<&Member>);
+        match mounted {
+            Some(member) => self.voter.stop_serving(now, Refusal::OldMount(member.client)),
+            None if greeting.attempt == 1 => self.log.push(ServerEvent::OldProgramRefused),
+            None => {}
+        }
+    }
+
     /// Handles a client's greeting. A known client is admitted; a new one gets a record first.
     fn greet(
         &mut self,
@@ -70,7 +92,7 @@ impl Server<'_> {
                     Ok(())
                 }
                 Some(_) => Err(ErrorCode::Evicted),
-                None if self.settings.is_too_old(stream, &self.config.volume, &self.clients) => {
+                None if self.settings.lacks_encryption(stream, &self.clients) => {
                     Err(ErrorCode::BadFeature)
                 }
                 None => self.begin_greeting(now, stream, greeting),
@@ -121,17 +143,12 @@ impl Server<'_> {
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(super) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
-        SettingsState::on_greeted(stream, client, &mut self.clients);
-        if self.settings.is_too_old(stream, &self.config.volume, &self.clients) {
+        if self.settings.lacks_encryption(stream, &self.clients) {
             return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
         }
         if let Some(member) = self.clients.members.find(client) {
-            member.owes_file_locks &=
-                self.clients.sessions.knows(stream, Kind::FileLocks) == Some(true);
-            member.can_write_back = can_write_back(stream, &self.clients.sessions);
-            member.versions.on_greeted(stream, &self.clients.sessions);
-            member.can_freeze = can_freeze(stream, &self.clients.sessions);
-            member.reports_activity = reports_activity(stream, &self.clients.sessions);
+            member.notices.on_greeted();
+            member.versions = Recipient::Owed;
         }
         match self.locks.on_greeting(client) {
             Ok(()) => {

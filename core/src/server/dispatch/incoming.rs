@@ -110,8 +110,7 @@ impl Server<'_> {
                 queue(self, Work::Transaction { seq_next: Seq(0), arrived: now });
             }
             ClientRequest::Loan(_) => queue(self, Work::Loan),
-            ClientRequest::Declare(_) if volume.has_declarations() => queue(self, Work::Declare),
-            ClientRequest::Declare(_) => clients.answer(asked, Err(ErrorCode::Invalid)),
+            ClientRequest::Declare(_) => queue(self, Work::Declare),
             ClientRequest::Trim(_) if self.requests.is_trimming(client) => {
                 clients.answer(asked, Err(ErrorCode::Busy));
             }
@@ -149,7 +148,6 @@ impl Server<'_> {
             ClientRequest::CreateSnapshot(it) => {
                 self.snapshots.on_create(now, asked, it, store, clients);
             }
-            ClientRequest::DeleteSnapshot(era) => self.snapshots.on_delete(asked, era, clients),
             ClientRequest::ChangeSnapshot(it) => {
                 self.snapshots.on_change(asked, it, volume, clients);
             }

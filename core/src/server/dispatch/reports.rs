@@ -28,17 +28,17 @@ impl Server<'_> {
     #[must_use]
     pub fn metrics(&self, now: Instant) -> Option<LeaderMetrics> {
         self.serving().filter(|_| self.voter.may_act(now))?;
-        let health = Some(self.health(now));
+        let health = self.health(now);
         let clients = self.clients.members.all().iter().map(|it| self.client_status(now, it));
         let oldest = self.locks.cluster().waiting().map(|wait| wait.since).min();
         let stored = self.health[0].stored().ok();
         Some(LeaderMetrics {
             status: self.status(now),
             space: self.statfs(),
-            clients: ClientCounts::of(clients, health),
+            clients: ClientCounts::of(clients, &health),
             lock_wait_ms: oldest.map_or(0, |since| ms(now.since(since))),
             health,
-            bad_blocks: Some(self.bad_blocks.entry(0, &self.voter, &self.log).summary),
+            bad_blocks: self.bad_blocks.entry(0, &self.voter, &self.log).summary,
             snapshots: self.snapshots.all().ok().map(|all| SnapshotSummary::new(all, stored)),
             incidents: stored.map(|stored| IncidentSummary::from(&stored.incidents)),
         })

@@ -11,7 +11,7 @@
 use crate::error::Error;
 use crate::format::features::INCOMPAT_KNOWN;
 use crate::node::Next;
-use crate::quorum::{Notice, Slots};
+use crate::quorum::{Notice, Refusal, Slots};
 use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::preempts::Preempts;
 use crate::server::commits::Commits;
@@ -249,10 +249,16 @@ impl Server<'_> {
     /// Whether this server can continue from the loaded root. If not, the term must end.
     fn can_follow_root(&mut self, now: Instant) -> bool {
         let root = self.store.root().expect("loaded");
-        let Some(settings) = root.settings() else { return true };
+        let stored = root.settings();
+        if self.config.volume.with_settings(stored.as_ref()).needs_conversion() {
+            self.voter.stop_serving(now, Refusal::Unconverted);
+            return false;
+        }
+
+        let Some(settings) = stored else { return true };
         let unknown = settings.features & !INCOMPAT_KNOWN;
         if unknown != 0 {
-            self.voter.refuse_features(now, unknown);
+            self.voter.stop_serving(now, Refusal::UnknownFeatures(unknown));
             return false;
         }
         !self.voter.check_root_size(root.term(), settings.blocks)
@@ -264,13 +270,5 @@ impl Server<'_> {
         let stored = self.store.root().and_then(|root| root.settings());
         let current = stored.filter(|stored| stored.generation >= volume.generation());
         current.map_or(Slots::of(volume), |current| Slots::from_mask(current.voters))
-    }
-
-    /// Adopts the feature `settings` once the voter has learned that it was enabled.
-    pub(in crate::server) fn follow_voter(&mut self) {
-        if self.voter.has_settings() && !self.config.volume.has_settings() {
-            self.config.volume = self.config.volume.with_settings_enabled();
-            self.store.set_super(&self.config.volume);
-        }
     }
 }

@@ -159,15 +159,9 @@ impl<'m> Server<'m> {
             self.epoch_writer.handle_completion(now, done, clients);
         } else if done.tag == TAG_SUPER {
             self.transfers.in_flight -= 1;
-            match self.settings.handle_completion(
-                done,
-                voter,
-                clients,
-                &mut self.requests.table,
-                log,
-            ) {
-                Ok(()) => self.follow_voter(),
-                Err(error) => self.resign(error),
+            let table = &mut self.requests.table;
+            if let Err(error) = self.settings.handle_completion(done, clients, table, log) {
+                self.resign(error);
             }
         } else if done.tag == TAG_ADMIN_BLOCK {
             self.transfers.in_flight -= 1;

@@ -2,7 +2,7 @@
 //!
 //! A mount reports each block that it cannot read. If the leader can read that block, the fault is
 //! on the mount's host. That host may be unable to use the device at all, so the leader records the
-//! incident for it. This also works for mounts of version 0.5.
+//! incident for it.
 //!
 //! # Invariants
 //!

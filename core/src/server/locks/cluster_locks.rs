@@ -22,7 +22,6 @@ use super::retained_files::send_retained_files;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
-use crate::format::super_block::Super;
 use crate::format::wire::message::{
     Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, PartialGrant, ServerAnswer,
     ServerRequest,
@@ -172,7 +171,6 @@ impl LockServices<'_> {
         &mut self,
         now: Instant,
         forwarder: &Forwarder<'_, '_>,
-        volume: &Super,
         commits: &Commits,
         clients: &mut Clients<'_>,
         log: &mut Log<'_>,
@@ -180,17 +178,17 @@ impl LockServices<'_> {
         let more = self.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals(commits, clients, log);
         clients.members.update_retained();
-        let active = clients.members.all().iter().filter(|member| !member.was_evicted());
-        let is_notice_due = self.versions.poll_due(active.map(|member| member.versions));
+        let is_notice_due = self.versions.poll_due();
         for at in 0..clients.members.all().len() {
             let Member { client, is_recovery_requested, is_new, .. } = clients.members.all()[at];
             let Some(session) = clients.sessions.find(client) else { continue };
             let member = &mut clients.members.all_mut()[at];
-            let (is_active, to) = (!member.was_evicted(), (&mut member.versions, session));
-            if is_active && !self.versions.send(is_notice_due, to, &mut clients.sessions) {
+            if !member.was_evicted()
+                && !member.versions.notify(is_notice_due, session, &mut clients.sessions)
+            {
                 continue;
             }
-            if volume.has_declarations() && !send_retained_files(session, at, clients) {
+            if !send_retained_files(session, at, clients) {
                 continue;
             }
             if is_new && !is_recovery_requested {

@@ -60,14 +60,14 @@ impl Listener {
         self.is_listening
     }
 
-    /// Changes the endpoint, unless the server listens or its address is fixed.
+    /// Changes the endpoint, unless the server listens.
     pub(in crate::server) fn move_to(
         &mut self,
         address: Address,
         server: Conditions,
         voter: &mut Voter<'_>,
     ) {
-        if self.is_listening || !voter.has_settings() {
+        if self.is_listening {
             return;
         }
         self.endpoint = address.endpoint;

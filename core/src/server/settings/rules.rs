@@ -2,7 +2,7 @@
 
 use super::SettingsState;
 use super::voters::{changed_slot, is_valid_step};
-use crate::format::features::{INCOMPAT_ONLINE, INCOMPAT_SETTINGS};
+use crate::format::features::INCOMPAT_ONLINE;
 use crate::format::quorum::Slot;
 use crate::format::settings::{
     SWITCH_PREEMPT_TESTED, SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings,
@@ -21,8 +21,7 @@ pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), Erro
     if new.features & !old.features & !INCOMPAT_ONLINE != 0 {
         return Err(ErrorCode::BadFeature);
     }
-    let is_valid = new.features & INCOMPAT_SETTINGS != 0
-        && old.features & !new.features == 0
+    let is_valid = old.features & !new.features == 0
         && new.blocks >= old.blocks
         && (new.switches ^ old.switches) & !KNOWN_SWITCHES == 0
         && is_valid_step(old, new);
@@ -56,7 +55,6 @@ impl SettingsState<'_> {
             }
         }
         let (reason, detail) = match member.notices.answer_to(self.notice) {
-            _ if member.notices.is_too_old => (Reason::TOO_OLD, INCOMPAT_SETTINGS),
             None => (Reason::NO_ANSWER, 0),
             Some(answer) => shortfall(proposed, answer.device_blocks, answer.features_known)
                 .or(answer.objection.map(|reason| (reason, 0)))?,
@@ -73,20 +71,12 @@ impl SettingsState<'_> {
         volume: &Super,
         voter: &Voter<'_>,
     ) -> Option<Obstacle> {
-        // Without the feature, the quorum blocks say nothing about their writers.
-        if !volume.has_settings() {
-            return None;
-        }
         if let Some(changed) = changed_slot(volume, proposed) {
             return self.member_obstacle(changed, proposed, voter).filter(|_| changed == slot);
         }
         let is_own = slot == self.slot;
         let record = if is_own { voter.view(slot).record() } else { voter.running(slot) };
         let (reason, detail) = match record?.published {
-            // Before the first change, a current voter may withhold its settings too.
-            None if !is_own && volume.settings().sequence > 0 => {
-                (Reason::TOO_OLD, INCOMPAT_SETTINGS)
-            }
             None => (Reason::NO_ANSWER, 0),
             Some(published) => {
                 // Only a larger size depends on the device: a voter with a small one stands by.

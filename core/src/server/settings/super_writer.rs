@@ -1,15 +1,13 @@
-//! The leader's I/O on the super block and its spare.
+//! The leader's I/O on the spare super block.
 //!
 //! # Invariants
 //!
 //! * All leaders write the same bytes to a given block, and no such block is ever freed. So a late
 //!   or repeated write is harmless.
-//! * The spare is durable before the super block is written, so it is never the older.
 //! * A failed flush ends the term: it may have reported the loss of a commit's write.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
-use crate::format::layout::SUPER_BLKNO;
 use crate::format::super_block::Super;
 use outrider_hal::{Block, BlockNo, BlockOp, Completion};
 
@@ -20,8 +18,6 @@ pub(super) enum Job {
     Probe(BlockNo),
     /// Writes the spare.
     Spare(BlockNo),
-    /// Writes the spare and the super block, with the feature `settings`.
-    Enable(BlockNo),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +31,8 @@ impl Job {
     fn step(self, number: u8) -> Option<Step> {
         match (self, number) {
             (Job::Probe(blkno), 0) => Some(Step::Read(blkno)),
-            (Job::Spare(blkno) | Job::Enable(blkno), 0) => Some(Step::Write(blkno)),
-            (Job::Spare(_), 1) | (Job::Enable(_), 1 | 3) => Some(Step::Flush),
-            (Job::Enable(_), 2) => Some(Step::Write(SUPER_BLKNO)),
+            (Job::Spare(blkno), 0) => Some(Step::Write(blkno)),
+            (Job::Spare(_), 1) => Some(Step::Flush),
             _ => None,
         }
     }
@@ -77,10 +72,7 @@ impl<'m> SuperWriter<'m> {
             Step::Read(blkno) => BlockOp::Read(blkno, self.block.take()?),
             Step::Write(blkno) => {
                 let block = self.block.take()?;
-                match job {
-                    Job::Enable(_) => volume.with_settings_enabled().seal(block, blkno),
-                    Job::Probe(_) | Job::Spare(_) => volume.seal(block, blkno),
-                }
+                volume.seal(block, blkno);
                 BlockOp::Write(blkno, block)
             }
         };

@@ -34,25 +34,12 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Request {
     asked: Asked,
-    answer: ServerAnswer<'static>,
     pub(super) stage: Stage,
     /// The time at which it is answered at the latest, once it is executed.
     answer_at: Option<Instant>,
 }
 
 impl Snapshots<'_> {
-    /// Handles a deletion without a time, for which no hold has ended.
-    pub(in crate::server) fn on_delete(
-        &mut self,
-        asked: Asked,
-        era: u64,
-        clients: &mut Clients<'_>,
-    ) {
-        let era = u32::try_from(era).map_or(Era::NEVER, Era);
-        let change = SnapshotChange { era, action: SnapshotAction::Delete, time_s: 0 };
-        self.begin_request(asked, change, &ServerAnswer::DeleteSnapshot, clients);
-    }
-
     /// Handles a change of a snapshot.
     pub(in crate::server) fn on_change(
         &mut self,
@@ -66,22 +53,13 @@ impl Snapshots<'_> {
         if change.action == SnapshotAction::Hold && !may_hold {
             return clients.answer(asked, Err(ErrorCode::BadFeature));
         }
-        self.begin_request(asked, change, &ServerAnswer::ChangeSnapshot, clients);
-    }
 
-    fn begin_request(
-        &mut self,
-        asked: Asked,
-        change: SnapshotChange,
-        answer: &ServerAnswer<'static>,
-        clients: &mut Clients<'_>,
-    ) {
         match self.admit(change, clients) {
             Ok(stage) => {
                 if let Stage::Closing(_) = stage {
                     self.deleted_s = self.changed_s().max(change.time_s);
                 }
-                self.request = Some(Request { asked, answer: *answer, stage, answer_at: None });
+                self.request = Some(Request { asked, stage, answer_at: None });
             }
             Err(error) => clients.answer(asked, Err(error)),
         }
@@ -117,8 +95,7 @@ impl Snapshots<'_> {
 
     /// Answers an executed request.
     pub(super) fn step_request(&mut self, now: Instant, clients: &mut Clients<'_>) -> Next {
-        let Some(Request { asked, answer, stage: Stage::Executed(result), answer_at }) =
-            &mut self.request
+        let Some(Request { asked, stage: Stage::Executed(result), answer_at }) = &mut self.request
         else {
             return Next::Idle;
         };
@@ -126,7 +103,7 @@ impl Snapshots<'_> {
         if now < at && result.is_ok_and(|version| !version.is_known_to_connected(clients)) {
             return Next::At(at);
         }
-        clients.answer(*asked, result.map(|_| *answer));
+        clients.answer(*asked, result.map(|_| ServerAnswer::ChangeSnapshot));
         self.request = None;
         Next::Idle
     }

@@ -82,7 +82,7 @@ pub(crate) enum Version {
     Old,
 }
 
-/// The state of the volume that an overlay was planned for. A revert by version 0.2 checks it.
+/// The state of the volume that an overlay was planned for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Origin {
     pub(crate) fsid: u64,

@@ -22,11 +22,10 @@ use outrider_core::mutant;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// The version of the protocol that every source speaks.
-pub(super) const VERSION: u32 = 1;
-/// The version that adds the requests from [`Request::Confirm`] on. An older source refuses a list
-/// in this version, but would end the connection at those requests.
-pub(super) const NEWEST_VERSION: u32 = 2;
+/// The version of the protocol.
+pub(super) const VERSION: u32 = 2;
+/// The release before speaks [`VERSION`], but names this one in its first request.
+pub(super) const FIRST_NAMED_VERSION: u32 = 1;
 
 const LIST: u8 = 1;
 const CREATE: u8 = 2;

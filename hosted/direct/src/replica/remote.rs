@@ -14,7 +14,7 @@ use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::items::Blocks;
-use super::message::{self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION};
+use super::message::{self, Answer, Listing, Piece, Request, UNKNOWN, VERSION};
 use crate::read::device::{Device, REQUEST_BLOCKS, requests};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Era;
@@ -39,8 +39,6 @@ pub struct Remote<'p> {
     nonce: [u8; 16],
     /// The hash of the last request.
     last: Hash,
-    /// Whether the source speaks [`NEWEST_VERSION`], once it has been asked.
-    is_recent: Option<bool>,
     request: Vec<u8>,
     answer: Vec<u8>,
     scratch: Vec<u8>,
@@ -65,7 +63,6 @@ impl<'p> Remote<'p> {
             pipe,
             nonce,
             last: Hash::default(),
-            is_recent: None,
             request: Vec::new(),
             answer: Vec::new(),
             scratch: Vec::new(),
@@ -94,31 +91,8 @@ impl<'p> Remote<'p> {
         self.command(&Request::Delete(era))
     }
 
-    /// Whether the source speaks [`NEWEST_VERSION`].
-    fn is_recent(&mut self) -> Result<bool, Error> {
-        if let Some(is_recent) = self.is_recent {
-            return Ok(is_recent);
-        }
-
-        let hash = self.send(&Request::List { version: NEWEST_VERSION, nonce: self.nonce })?;
-        match receive(self.pipe, hash, &mut self.answer) {
-            Ok(_) => Ok(*self.is_recent.insert(true)),
-            Err(Error::Refused(_)) => Ok(*self.is_recent.insert(false)),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Tells the source how an update has ended, unless it is too old.
-    pub(super) fn tell(&mut self, outcome: &Request<'_>) -> Result<(), Error> {
-        if self.is_recent()? { self.command(outcome) } else { Ok(()) }
-    }
-
-    /// What the source has in its admin block, unless it is too old or cannot read that.
+    /// What the source has in its admin block, unless it cannot read that.
     pub(super) fn admin(&mut self) -> Result<Option<SourceAdmin>, Error> {
-        if !self.is_recent()? {
-            return Ok(None);
-        }
-
         let hash = self.send(&Request::Admin)?;
         match receive(self.pipe, hash, &mut self.answer) {
             Ok(Answer::Admin(admin)) => Ok(Some(*admin)),
@@ -138,7 +112,7 @@ impl<'p> Remote<'p> {
         if self.bad_blocks()?.is_empty() { Ok(()) } else { Err(Error::SourceListsBadData) }
     }
 
-    fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {
+    pub(super) fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {
         let hash = self.send(request)?;
         match receive(self.pipe, hash, &mut self.answer)? {
             Answer::Done => Ok(()),

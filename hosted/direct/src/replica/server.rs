@@ -15,7 +15,7 @@ use super::annex::SourceAdmin;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::message::{
-    self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION, ZEROS,
+    self, Answer, FIRST_NAMED_VERSION, Listing, Piece, Request, UNKNOWN, VERSION, ZEROS,
 };
 use crate::read::device::{Device, REQUEST_BLOCKS, read_each};
 use outrider_core::format::replica::snapshot_name;
@@ -101,11 +101,11 @@ impl Server {
         self.last = hash;
 
         let answer = match Request::parse(&request)? {
-            Request::List { version: VERSION | NEWEST_VERSION, .. } => {
+            Request::List { version: FIRST_NAMED_VERSION | VERSION, .. } => {
                 self.list(served).map(|listing| Answer::Listing(Box::new(listing)))
             }
             Request::List { version, .. } => Err(format!(
-                "it speaks version {NEWEST_VERSION} of the protocol, not {version}; upgrade it"
+                "it speaks version {VERSION} of the protocol, not {version}; upgrade it"
             )),
             Request::Create(token) => self.create(served, token).map(|()| Answer::Done),
             Request::Delete(era) => self.delete(served, era).map(|()| Answer::Done),
@@ -177,10 +177,7 @@ impl Server {
             let doomed = Vec::from_iter(listing.named().take(listing.named().count().max(1) - 1))
         );
 
-        // A replica of version 0.5 confirms nothing, but gives up its base only for a newer one.
-        let successor = self.unconfirmed.filter(|new| doomed.iter().any(|old| old.era < new.era));
-        let confirmed = successor.map_or(Ok(()), |new| self.confirm(served, new.era));
-        doomed.into_iter().try_for_each(|snapshot| served.delete(snapshot)).and(confirmed)
+        doomed.into_iter().try_for_each(|snapshot| served.delete(snapshot))
     }
 
     fn compare(&mut self, served: &mut dyn Served, pieces: &[Piece]) -> Result<(), String> {

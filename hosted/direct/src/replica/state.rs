@@ -177,7 +177,7 @@ impl State {
         let (annex, annex_len) = if record.annex_seq == record.seq.get() as u32 {
             Annex::parse(rest, volume)?
         } else {
-            // Version 0.5 has stored it. Only the listing of a snapshot sets the counters.
+            // The state has no annex. Only the listing of a snapshot sets the counters.
             let known_era = Era(record.counters.era.get().try_into().unwrap_or(u32::MAX));
             (Annex { known_era, ..Annex::default() }, 0)
         };

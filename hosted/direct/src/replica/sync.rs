@@ -253,7 +253,7 @@ impl Replica<'_> {
             if discards { Ok(()) } else { replica.check_base(source) }
         };
         if let Err(error) = check_base(self, &source) {
-            remote.tell(&Request::MissBase).unwrap_or_else(|why| {
+            remote.command(&Request::MissBase).unwrap_or_else(|why| {
                 host.warn(&format!("the source has not noted this attempt: {why}"));
             });
             return Err(error);

@@ -587,7 +587,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         if let Some(base) = self.replica.state.base()
             && !source.is_replica
         {
-            match self.remote.tell(&Request::Confirm(base.era)) {
+            match self.remote.command(&Request::Confirm(base.era)) {
                 Err(Error::Refused(why)) => {
                     self.host.warn(&format!("the source has not recorded this update: {why}"));
                 }

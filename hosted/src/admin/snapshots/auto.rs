@@ -18,11 +18,11 @@ use crate::failure::Failure;
 use outrider_core::format::snapshots::ScheduleRecord;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 
-/// Stores what `edit` makes of the schedule, and returns that; `None` if the leader is too old.
+/// Stores what `edit` makes of the schedule, and returns that.
 pub(crate) fn store(
     snapshots: &mut Snapshots,
     edit: impl Fn(&mut Schedule),
-) -> Result<Option<Schedule>, Failure> {
+) -> Result<Schedule, Failure> {
     let take = |answer: &ServerAnswer<'_>| match answer {
         ServerAnswer::StoreSchedule(record) => Some(Schedule(**record)),
         _ => None,
@@ -34,9 +34,6 @@ pub(crate) fn store(
         edit(&mut wanted);
 
         if wanted != stored {
-            if !snapshots.has_new_leader()? {
-                return Ok(None);
-            }
             let request = ClientRequest::StoreSchedule(&wanted.0);
             let answer =
                 snapshots.ask(|leader| leader.request_with_timeout(ANSWER_MARGIN, &request, take));
@@ -45,7 +42,7 @@ pub(crate) fn store(
 
         // If another host was first, the edit is repeated on its schedule.
         if stored.0 == (ScheduleRecord { version: stored.0.version, ..wanted.0 }) {
-            return Ok(Some(stored));
+            return Ok(stored);
         }
     }
 }

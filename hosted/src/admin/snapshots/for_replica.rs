@@ -6,7 +6,6 @@ use crate::failure::Failure;
 use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot, SnapshotName};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
-use outrider_hosted::sys::log;
 use std::path::Path;
 
 /// Creates a private snapshot. Writers pause for at most `timeout_s` in each attempt.
@@ -22,21 +21,14 @@ pub(crate) fn create(
     Ok(())
 }
 
-/// Gives a snapshot a hold without an end, unless older nodes prevent that.
+/// Gives a snapshot a hold without an end.
 pub(crate) fn hold(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
     if snapshot.spec.hold_until_s == HOLD_FOREVER_S {
         return Ok(());
     }
     let mut snapshots = Snapshots::open(path)?;
-    match snapshots.enable_holds() {
-        Ok(()) => change(&mut snapshots, snapshot, SnapshotAction::Hold, HOLD_FOREVER_S),
-        Err(Failure { what, .. }) => {
-            log::warn(&format!(
-                "commands of version 0.4 can delete the replica's snapshot: {what}"
-            ));
-            Ok(())
-        }
-    }
+    snapshots.enable_holds()?;
+    change(&mut snapshots, snapshot, SnapshotAction::Hold, HOLD_FOREVER_S)
 }
 
 /// Releases and deletes a snapshot. One that is mounted stays.

@@ -9,7 +9,6 @@ use crate::output;
 use outrider_api::escape::plain;
 use outrider_core::format::ClientId;
 use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot, SnapshotName};
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_hosted::sys::log;
 
@@ -95,7 +94,7 @@ fn fetch(connection: &mut AdminConnection<'_>) -> Result<Vec<(Era, String)>, Str
     let mut all = Vec::new();
     let mut from = ClientId(1);
 
-    while connection.knows(Kind::NextSnapshotMount) {
+    loop {
         let next =
             connection.request(&ClientRequest::NextSnapshotMount(from), |answer| match answer {
                 ServerAnswer::NextSnapshotMount(mount) => Some(*mount),

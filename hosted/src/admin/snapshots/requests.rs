@@ -12,10 +12,9 @@ use crate::volume::reader::Volume;
 use outrider_api::command;
 use outrider_core::format::features::INCOMPAT_SNAPSHOT_HOLDS;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, SnapshotAction, SnapshotChange, Statfs};
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::memory::ScratchRegion;
-use outrider_hosted::sys::log;
 use outrider_hosted::sys::waiting::Waiting;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -99,26 +98,13 @@ impl Snapshots {
         snapshots::find(&Vec::from_iter(ready), name)
     }
 
-    /// Enables the feature `snapshot-holds`, or names the nodes that are too old for it.
+    /// Prepares for holds a volume that has got its snapshots without `snapshot-holds`.
     pub(crate) fn enable_holds(&mut self) -> Result<(), Failure> {
         if self.served.volume.has_snapshot_holds() {
             return Ok(());
         }
         let target = Target { device: self.served.device.clone(), mounted: self.mounted.clone() };
-        let found = self.served.volume.settings().features;
-        enable(&target, found, INCOMPAT_SNAPSHOT_HOLDS).map_err(|Failure { what, .. }| {
-            Failure::new(format!("no hold is placed while a node could ignore it: {what}"))
-        })?;
-        log::notice("enabled the feature snapshot-holds; version 0.4 now refuses this volume");
-        Ok(())
-    }
-
-    /// Whether the leader is newer than version 0.4.
-    pub(crate) fn has_new_leader(&mut self) -> Result<bool, Failure> {
-        // The first answer tells what the leader supports.
-        let knows =
-            self.ask(|leader| leader.space().map(|_| Ok(leader.knows(Kind::StoreSchedule))))?;
-        knows.map_err(|error| self.rejected(error))
+        enable(&target, INCOMPAT_SNAPSHOT_HOLDS).map(drop)
     }
 
     /// A reader of the volume's trees.
@@ -133,8 +119,7 @@ impl Snapshots {
 
     /// The lower median of the times of all hosts with a mount, or else this host's time.
     pub(crate) fn median_time_s(&mut self) -> Result<i64, Failure> {
-        // The first answer tells what the leader supports.
-        let infos = self.ask(|leader| leader.space().and_then(|_| client_infos(leader)).map(Ok))?;
+        let infos = self.ask(|leader| client_infos(leader).map(Ok))?;
         let infos = infos.map_err(|error| self.rejected(error))?;
 
         // A host counts once, however many mounts it has.
@@ -151,19 +136,8 @@ impl Snapshots {
         change: SnapshotChange,
     ) -> Result<Result<(), ErrorCode>, Failure> {
         let _waiting = Waiting::on("the change of the snapshot; see outrider status");
-        let deletes = matches!(change.action, SnapshotAction::Delete | SnapshotAction::ForceDelete);
-        self.ask(|connection| {
-            // The first answer tells what the leader supports.
-            connection.space()?;
-            let request = if connection.knows(Kind::ChangeSnapshot) {
-                ClientRequest::ChangeSnapshot(change)
-            } else if deletes {
-                ClientRequest::DeleteSnapshot(change.era.0.into())
-            } else {
-                return Ok(Err(ErrorCode::BadFeature));
-            };
-            connection.request_with_timeout(ANSWER_MARGIN, &request, |_| Some(()))
-        })
+        let request = ClientRequest::ChangeSnapshot(change);
+        self.ask(|leader| leader.request_with_timeout(ANSWER_MARGIN, &request, |_| Some(())))
     }
 
     /// Deletes a snapshot, unless it is gone. Returns false if a hold or a mount prevents that.

@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * The admin block can be lost, and a leader of version 0.4 does not write it. The defaults would
-//!   then delete the history. So the token of each automatic snapshot repeats the counts.
+//! * The admin block can be lost, and the defaults would then delete the history. So the token of
+//!   each automatic snapshot repeats the counts.
 
 use super::show_time;
 use crate::failure::Failure;

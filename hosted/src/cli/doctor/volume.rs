@@ -288,8 +288,7 @@ fn checksums(status: &Status) -> Remark {
         );
     }
     let finding = "The volume lacks the feature checksums, so corrupt file data goes unnoticed.";
-    let remedy = "Once no host needs version 0.3, run `outrider enable checksums MOUNT` and \
-             `outrider checksums add -r MOUNT`.";
+    let remedy = "Run `outrider enable checksums MOUNT` and `outrider checksums add -r MOUNT`.";
     Level::Note.remark("checksums", finding, remedy)
 }
 

@@ -90,7 +90,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     let base = *found.state.base().ok_or_else(|| failed(Error::NoState))?;
 
     let promotion = Promotion {
-        voters: endpoints(&addresses, found.volume.settings().features)?,
+        voters: endpoints(&addresses),
         uuid: options.uuid.map(Uuid::into_bytes),
         label: options.label.map(|label| label.0),
         keep: options.keep.map_or(usize::MAX, NonZeroUsize::get),

@@ -43,10 +43,9 @@ const LIST_TRIES: usize = 5;
 /// command of ssh, whose key can then read all data on the device, including deleted files.
 ///
 /// The volume keeps a private snapshot for the replica, replica-NAME-..., until the next update has
-/// ended. That has a hold, which enables the feature snapshot-holds unless nodes of version 0.4
-/// are running. The volume remembers the replica and the time of its last update, until outrider
-/// replica retire. A replica or a demoted volume can be served too. It offers
-/// its newest state, for a single copy or the end of a move: such a copy cannot follow it.
+/// ended. That has a hold. The volume remembers the replica and the time of its last update, until
+/// outrider replica retire. A replica or a demoted volume can be served too. It offers its newest
+/// state, for a single copy or the end of a move: such a copy cannot follow it.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// A path in a mount, or the block device or image file.
@@ -213,7 +212,7 @@ impl Served for Source<'_> {
     }
 
     fn note_attempt(&mut self, base: Option<&Snapshot>) {
-        // An unknown replica that has a snapshot was served by version 0.5, and keeps that age.
+        // A replica with a snapshot but without a stored record keeps the age of that snapshot.
         let time_s = base.map_or_else(now_s, |base| base.spec.time_s);
         let noted = self.note(ReplicaProgress::Begun, time_s);
 

@@ -72,7 +72,7 @@ pub(super) struct Options {
     force: bool,
     /// Copy files although their data is corrupt or unreadable on the source. Unreadable blocks
     /// become zeros, unless the replica may have had them. It records those files.
-    #[arg(long, visible_alias = "accept-unreadable")]
+    #[arg(long)]
     accept_bad_data: bool,
     /// Succeed although the source is a replica or a demoted volume that has nothing newer.
     #[arg(long)]

@@ -225,11 +225,9 @@ impl Options {
     ) -> Result<(), Failure> {
         let verb = if self.dry_run {
             "would change"
-        } else if let Some(stored) = store(snapshots, edit)? {
-            new = stored;
-            "changes"
         } else {
-            "cannot be stored by a leader of version 0.4, so only this run changes it"
+            new = store(snapshots, edit)?;
+            "changes"
         };
 
         let [old, new] = [old, &new].map(|schedule| schedule.show(&snapshots.served.device));

@@ -183,9 +183,6 @@ fn incidents(text: &mut String, observations: &Observations<'_>) {
     if !list.is_empty() {
         text.extend(["\n", &crate::cli::incidents::text(list, &observations.names)]);
     }
-    if observations.leader.is_ok_and(|leader| leader.stored_health.is_none()) {
-        text.push_str("\nLosses and errors of nodes: unknown to this version of the leader.\n");
-    }
 }
 
 fn retained(text: &mut String, all: &[Retained]) {

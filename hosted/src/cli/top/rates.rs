@@ -1,7 +1,7 @@
 //! What has happened between two samples. The fields are those of the JSON.
 
 use super::sample::Sample;
-use crate::admin::activity::{Missing, Report};
+use crate::admin::activity::Report;
 use crate::health::names::plain;
 use crate::volume::paths::{Paths, describe};
 use outrider_core::format::Ino;
@@ -47,8 +47,6 @@ pub(super) struct Mount {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Unknown {
-    OldLeader,
-    OldMount,
     Unresponsive,
     New,
 }
@@ -196,13 +194,11 @@ struct Interval<'s> {
 impl<'s> Interval<'s> {
     fn of(client: u64, before: &'s Sample, after: &'s Sample) -> Result<Interval<'s>, Unknown> {
         match (before.reports.get(&client), &after.reports[&client]) {
-            (Some(Ok(old)), Ok(new)) if old.totals.period == new.totals.period => {
+            (Some(Some(old)), Some(new)) if old.totals.period == new.totals.period => {
                 Ok(Interval { client, old, new })
             }
-            (_, Ok(_)) => Err(Unknown::New),
-            (_, Err(Missing::OldLeader)) => Err(Unknown::OldLeader),
-            (_, Err(Missing::OldMount)) => Err(Unknown::OldMount),
-            (_, Err(Missing::Unresponsive)) => Err(Unknown::Unresponsive),
+            (_, Some(_)) => Err(Unknown::New),
+            (_, None) => Err(Unknown::Unresponsive),
         }
     }
 

@@ -85,8 +85,6 @@ pub(super) fn page(rates: &Rates, rows_max: usize, columns: Option<usize>) -> St
         let mounts = rates.mounts.iter().filter(|mount| mount.unknown == Some(unknown));
         let hosts = list(mounts.map(|mount| host(rates, mount.client)).collect());
         let why = match unknown {
-            Unknown::OldLeader => "the leader needs an upgrade",
-            Unknown::OldMount => "the mount needs an upgrade",
             Unknown::Unresponsive => "the mount does not respond; see outrider status",
             Unknown::New => "the mount has only begun to measure",
         };

@@ -17,7 +17,7 @@
 //! * The client is not stepped before that point.
 
 use super::program::{self, FAILURE_VARIABLE, Program};
-use super::{Config, setup};
+use super::{Config, old_release, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::Mount;
@@ -33,13 +33,15 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use std::ffi::{CString, OsString};
 use std::fs::File;
 use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
 
 /// The line that a successor writes to its socket when it has done what was asked.
 pub(super) const READY: &[u8] = b"ready\n";
-/// What a trial writes instead, if its program unblocks the signals that it inherits blocked.
-pub(super) const DEFERS_AND_READY: &[u8] = b"defers signals\nready\n";
+/// What a trial writes. Without the first line, the release before would unblock shutdown signals
+/// for the execve(2).
+const DEFERS_AND_READY: &[u8] = b"defers signals\nready\n";
 
 /// The parts of a bundle, whichever its purpose. Each file is taken by the code that continues it.
 #[derive(Debug, Default)]
@@ -326,7 +328,12 @@ pub(super) fn release_standard_input() -> io::Result<()> {
 /// Proves to the mount that this program could take over: builds a node, and restores the state.
 pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Result<(), Failure> {
     let report = || rustix::io::write(io::stdin(), DEFERS_AND_READY).map(drop).map_err(invalid);
-    drop(Bundle::receive(io::stdin()).map_err(invalid)?);
+    let bundle = Bundle::receive(io::stdin()).map_err(invalid)?;
+    if Header::parse(&bundle).map_err(invalid)?.version < saved::VERSION {
+        old_release::refuse(config).map_err(invalid)?;
+    }
+    drop(bundle);
+
     let waker = Waker::new().map_err(invalid)?;
     let (mut pump, ..) = setup::build_node(config, &waker, inheritance.nonce())?;
     report()?;
@@ -343,12 +350,12 @@ pub(crate) fn fall_back(failure: Failure) -> Failure {
         && std::env::var_os(FAILURE_VARIABLE).is_none()
         && let Ok(saved::Fallback { arguments, previous }) = bundle.parse()
     {
-        let saved::Previous { previous: Fd(previous), previous_defers_signals } = previous;
+        let saved::Previous { previous: Fd(previous) } = previous;
         let reason = format!("the new program has failed: {}", failure.what);
         log::flush();
         let mut command = program::command(&previous, &arguments);
         command.env(FAILURE_VARIABLE, &reason);
-        let error = program::execute(&mut command, previous_defers_signals);
+        let error = command.exec();
         return Failure::new(format!("{reason}; and so has the previous one: {error}"));
     }
     failure

@@ -143,14 +143,3 @@ pub(super) fn mmap_limitation(mount: &Mount) -> Option<&'static str> {
          later, or -o pagecache for read-only mappings of files that have just changed",
     )
 }
-
-/// The scope of flock and fcntl locks, which depends on the leader's version.
-pub(super) fn file_lock_scope(is_cluster_wide: bool) -> &'static str {
-    match is_cluster_wide {
-        true => "flock and fcntl locks apply on all hosts",
-        false => {
-            "the server is older than this client: flock and fcntl locks apply on this host only, \
-             until a newer server leads"
-        }
-    }
-}

@@ -6,6 +6,7 @@ use super::reload::Reloader;
 use super::status::{Shared, Status};
 use super::{Config, NodeHandle, background, messages};
 use crate::admin::connection::diagnose_no_server;
+use crate::admin::connection::server_too_old;
 use crate::daemon::exit_report::ExitReport;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
@@ -67,6 +68,9 @@ pub(super) fn join(
             MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
                 return Err(Failure::new(messages::state(device, status)));
             }
+        }
+        if status.is_leader_too_old {
+            return Err(Failure::new(format!("{name}: {}", server_too_old())));
         }
         let timed_out = deadline.is_some_and(|deadline| deadline <= BootClock.now());
         if let Some(why) = status.rejection.and_then(|error| messages::rejection(error, timed_out))
@@ -130,7 +134,8 @@ pub(super) fn serve(
     signals.unwatch_reader();
     // If the parent process has not learned of the mount, undo it.
     let mut request = reported.is_err().then_some(Request::First);
-    let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
+    let mut logged_state = MountState::Mounted;
+    let mut is_leader_too_old = false;
     let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
     let (mut crash_state_due, mut logged_rejection) = (info_due.plus(CRASH_STATE_INTERVAL), None);
     let mut last_use = None;
@@ -158,11 +163,14 @@ pub(super) fn serve(
             None => {}
         }
         let status = shared.status();
-        let is_admitted = status.state == MountState::Mounted;
-        if status.has_file_locks != has_file_locks && mount.has_locks() && is_admitted {
-            has_file_locks = status.has_file_locks;
-            log::notice(messages::file_lock_scope(has_file_locks));
+        if status.is_leader_too_old && !is_leader_too_old {
+            log::warn(&format!(
+                "{}: requests are blocked until a newer server leads: {}",
+                config.dir.display(),
+                server_too_old()
+            ));
         }
+        is_leader_too_old = status.is_leader_too_old;
         if matches!(status.state, MountState::Evicted | MountState::Refused) {
             parts.requests.disks().note_client_change();
         }

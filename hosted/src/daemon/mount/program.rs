@@ -10,7 +10,6 @@
 
 use outrider_hosted::sys::log::pass_filter_to;
 use outrider_hosted::sys::procfs::Process;
-use outrider_hosted::sys::signals::undeferred;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::process::{getegid, geteuid};
 use std::ffi::OsString;
@@ -89,15 +88,6 @@ fn untrusted(path: &Path) -> String {
         "another user can change {}; give it to root, and remove the write permission of others",
         path.display()
     )
-}
-
-/// Replaces this process's program, and returns only if that fails. Shutdown signals stay pending
-/// for a program that `defers_signals`; any other would never unblock them.
-pub(super) fn execute(command: &mut Command, defers_signals: bool) -> io::Error {
-    match defers_signals {
-        true => command.exec(),
-        false => undeferred(|| command.exec()).unwrap_or_else(|error| error),
-    }
 }
 
 /// The command that runs an open program.

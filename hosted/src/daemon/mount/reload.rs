@@ -18,7 +18,7 @@
 //! * Reading is paused for a bounded time. It resumes briefly when an invalidation may be waiting
 //!   for an unread request.
 
-use super::inheritance::{DEFERS_AND_READY, Inheritance, READY, release_standard_input};
+use super::inheritance::{Inheritance, READY, release_standard_input};
 use super::status::Shared;
 use super::{Config, Requests, memory, program, setup};
 use crate::daemon::embedded_server::EmbeddedServer;
@@ -42,6 +42,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -190,13 +191,12 @@ impl Attempt<'_> {
             let client = self.identify(Purpose::Reload).map_err(system_error)?;
             let paused_at = BootClock.now();
             let take_over = |this: &Attempt<'_>, state: &State| {
-                let advice = downgrade_advice(state);
                 let state = Fd::with_contents(&state.to_bytes()).map_err(system_error)?;
                 let check = saved::Check { client, paused_at: paused_at.0, state };
                 let timeout = CHECK_TIMEOUT.min(setup::timing(config).lease / 2);
                 trial
                     .check(&Bundle::of(&check).map_err(system_error)?, timeout)
-                    .map_err(|why| refused(why) + advice)?;
+                    .map_err(refused)?;
                 let executed = this.execute(&program, check, &trial);
                 executed.map_err(|error| refused(error.to_string()))
             };
@@ -341,12 +341,12 @@ impl Attempt<'_> {
             disks: requests.disks().save()?,
             exit_report: Fd::copy(self.exit_report)?,
             reload_channel: Fd::copy(&*self.parts.listener)?,
-            previous: saved::Previous { previous, previous_defers_signals: true },
+            previous: saved::Previous { previous },
         })?;
         let (ours, theirs) = UnixStream::pair()?;
         bundle.send(&ours)?;
         let mut command = program::command(program, &inheritance.arguments);
-        let error = program::execute(command.stdin(OwnedFd::from(theirs)), trial.defers_signals);
+        let error = command.stdin(OwnedFd::from(theirs)).exec();
         // The failed call has replaced standard input, and has made SIGPIPE fatal.
         signal_hook::flag::register(signal_hook::consts::SIGPIPE, Arc::default())?;
         release_standard_input().and(Err(error))
@@ -385,8 +385,6 @@ struct Trial {
     child: Option<Child>,
     /// Its standard input, output and error.
     socket: UnixStream,
-    /// It has reported that it can be started with shutdown signals blocked.
-    defers_signals: bool,
 }
 
 impl Trial {
@@ -398,7 +396,7 @@ impl Trial {
             let end = || theirs.try_clone().map(OwnedFd::from).map(Stdio::from);
             let mut command = program::command(program, &inheritance.arguments);
             let child = command.stdin(end()?).stdout(end()?).stderr(end()?).spawn()?;
-            Ok(Trial { child: Some(child), socket, defers_signals: false })
+            Ok(Trial { child: Some(child), socket })
         };
         let mut trial = spawn().map_err(system_error)?;
         trial.await_ready(START_TIMEOUT).map(|()| trial)
@@ -427,7 +425,6 @@ impl Trial {
                 Ok(0) | Err(_) => return Err(last_line(&output)),
             }
         }
-        self.defers_signals = output.ends_with(DEFERS_AND_READY);
         Ok(())
     }
 }
@@ -450,16 +447,5 @@ fn last_line(output: &[u8]) -> String {
         }
         Some(line) => line.trim_start_matches("outrider: ").to_owned(),
         None => "it has exited without a message; check that it is outrider".to_owned(),
-    }
-}
-
-/// What to add to a program's refusal of this state. Version 0.3 cannot explain its own.
-fn downgrade_advice(state: &State) -> &'static str {
-    match state.has_guests_at_risk() {
-        true => {
-            ". To return to version 0.3, first stop or migrate the guests, \
-             and remove the exports with newer options, such as --serial"
-        }
-        false => "",
     }
 }

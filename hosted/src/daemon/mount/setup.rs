@@ -7,6 +7,7 @@ use crate::daemon::withheld;
 use crate::failure::Failure;
 use crate::volume::closed;
 use crate::volume::device::{DeviceReader, mount_error, system_error};
+use crate::volume::features;
 use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::fs::{ChecksumPolicy, SyncPolicy};
@@ -66,6 +67,10 @@ pub(super) fn build_node(
     nonce: Option<[u8; 16]>,
 ) -> Result<(Pump, DataDevice), Failure> {
     let path = config.device;
+    if !config.options.serverless {
+        features::require(path, config.volume)?;
+    }
+
     let failed = |error| system_error(path, "mount", &error);
     let access = if config.options.read_only { Access::ReadOnly } else { Access::ReadWrite };
     let write_behind = Arc::<WriteBehind>::default();
@@ -188,12 +193,6 @@ pub(super) fn mount_fuse(
     inherited: Option<saved::Fuse>,
     (state, crash_state): (&State, &CrashState),
 ) -> Result<Mount, Failure> {
-    if config.options.discard && !config.volume.has_settings() {
-        warn("-o discard has no effect until you run outrider enable 0.2");
-    }
-    if config.options.acl && !config.volume.has_acls() {
-        warn("-o acl has no effect: this volume was made without access control lists");
-    }
     let options = fuse_options(config, at, is_closed(config)?);
     if options.is_closed {
         warn(&closed_notice(config));
@@ -259,7 +258,6 @@ fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Option
         contexts: options.contexts.clone(),
         // A serverless mount has no server to arbitrate file locks.
         file_locks: options.cluster_locks && !options.serverless && top.is_none(),
-        acls: config.volume.has_acls(),
         idmap: options.idmap,
         is_restartable: is_restartable(config),
         caches_mutable_files: options.page_cache == Some(true) || options.serverless,

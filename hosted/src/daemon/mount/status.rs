@@ -21,8 +21,8 @@ pub(super) struct Status {
     pub(super) rejection: Option<ErrorCode>,
     /// A server has acknowledged the farewell.
     pub(super) farewell_acknowledged: bool,
-    /// The last server that accepted the client supports cluster-wide file locks.
-    pub(super) has_file_locks: bool,
+    /// The last server that answered is of a release that is too old.
+    pub(super) is_leader_too_old: bool,
     /// The client is unmounting without a server, and has nothing to commit.
     pub(super) lacks_only_farewell: bool,
     /// The client was evicted, and another will replace it.
@@ -37,7 +37,7 @@ impl Status {
         refusal: None,
         rejection: None,
         farewell_acknowledged: false,
-        has_file_locks: false,
+        is_leader_too_old: false,
         lacks_only_farewell: false,
         will_rejoin: false,
         can_rejoin: false,
@@ -49,7 +49,7 @@ impl Status {
             refusal: node.refusal(),
             rejection: node.admission_error(),
             farewell_acknowledged: node.is_farewell_done(),
-            has_file_locks: node.has_file_locks(),
+            is_leader_too_old: node.is_leader_too_old(),
             lacks_only_farewell: node.lacks_only_farewell(),
             will_rejoin: node.rejoin().is_pending(node),
             can_rejoin: node.rejoin().is_ready(node),

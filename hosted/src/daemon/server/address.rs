@@ -10,7 +10,6 @@ use crate::failure::Failure;
 use crate::volume::address::GivenAddress;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
-use outrider_api::command;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
@@ -60,13 +59,6 @@ pub(super) fn choose(config: &Config<'_>, volume: &Super) -> Result<Address, Fai
         return Ok(address);
     }
     let name = device.display();
-    if !volume.has_settings() {
-        return Err(Failure::new(format!(
-            "{name} lacks the feature settings, so slot {slot} cannot get the address {address}; \
-             upgrade all hosts and run {enable}, or use outrider tune -Q",
-            enable = command!("outrider enable 0.2 {}", device)
-        )));
-    }
     let blocks = QuorumBlocks::read_or_zero(&DeviceReader::open(device)?);
     let has_it = |other: &Slot| {
         blocks.address(volume, *other).is_some_and(|it| it.endpoint == address.endpoint)

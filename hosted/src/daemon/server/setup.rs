@@ -4,8 +4,8 @@ use super::io_lifetime::IoLifetime;
 use super::{Config, Node};
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::device::{DeviceReader, system_error};
-use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::device::system_error;
+use crate::volume::features;
 use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::format::address::Address;
@@ -34,7 +34,6 @@ const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The locks that keep other servers out of the slot, for as long as this exists.
 pub(crate) struct SlotLocks {
-    slot: Slot,
     file: FileLock,
     _host: SlotLock,
 }
@@ -43,17 +42,12 @@ impl SlotLocks {
     /// The identity of a voter that holds these locks. `fenced` is the operator's confirmation.
     pub(crate) fn identity(
         &self,
-        device: &Path,
         volume: &Super,
         fenced: Option<ManualFence>,
     ) -> Result<Identity, Failure> {
         let is_held = matches!(self.file, FileLock::Held(_));
         let exclusion = if is_held { Exclusion::Volume } else { Exclusion::Host };
-        let exited_here = || {
-            let blocks = DeviceReader::open(device).and_then(|reader| QuorumBlocks::read(&reader));
-            blocks.ok()?.exited_here(volume, self.slot)
-        };
-        let fenced = fenced.or_else(exited_here).unwrap_or(ManualFence::None);
+        let fenced = fenced.unwrap_or(ManualFence::None);
         SystemEntropy::open()
             .and_then(|mut entropy| host::identity(volume, &mut entropy, fenced, exclusion))
             .map_err(|error| Failure::new(format!("cannot identify this host: {error}")))
@@ -84,9 +78,7 @@ pub(crate) fn lock_slot(
     };
     match lock_in_file(device, slot).map_err(failed)? {
         FileLock::InUse => Err(in_use()),
-        file @ (FileLock::Held(_) | FileLock::Unproven) => {
-            Ok(SlotLocks { slot, file, _host: host })
-        }
+        file @ (FileLock::Held(_) | FileLock::Unproven) => Ok(SlotLocks { file, _host: host }),
     }
 }
 
@@ -124,6 +116,8 @@ pub(super) fn build_node(
     config: &ServerConfig,
     waker: &Waker,
 ) -> Result<HostedPump<Node>, Failure> {
+    features::require(path, &config.volume)?;
+
     let name = path.display();
     let device = FileDevice::open(path, Access::ReadWrite, waker.clone());
     let device = device.map_err(|error| system_error(path, "open", &error))?;
@@ -146,6 +140,7 @@ pub(super) fn build_node(
                 format!("{name} exceeds a server's limits ({what}); use the defaults of mkfs")
             }
             StartError::Voter(what) => format!("cannot serve {name} from this slot: {what}"),
+            StartError::Unconverted => features::unconverted(path).what,
             StartError::ReadOnly => {
                 format!("{name} has features that this program can only read; use a newer outrider")
             }

@@ -44,7 +44,7 @@ pub use writer::keep_sync_page;
 
 /// From this version on, sync(2) is known to reach a `fuseblk` mount.
 pub const FORWARDS_SYNC: (u32, u32) = (6, 18);
-/// The environment variable that makes a debug build behave as on an earlier version.
+/// The environment variable that makes a debug build behave as on an earlier version of Linux.
 const NO_SYNCFS: &str = "OUTRIDER_TEST_NO_SYNCFS";
 
 /// Whether a test has asked the mount to refuse SYNCFS.

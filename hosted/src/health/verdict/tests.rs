@@ -77,10 +77,10 @@ fn answer() -> LeaderStatus {
         clients: vec![client(4), client(5)],
         waits: Vec::new(),
         client_infos: Vec::new(),
-        bad_blocks: None,
-        health: None,
+        bad_blocks: scrubbed_at(NOON, 0),
+        health: HEALTH,
         troubles: Vec::new(),
-        stored_health: Some(Ok(StoredHealth::default())),
+        stored_health: Ok(StoredHealth::default()),
         long_blocks: None,
         snapshots: Ok(Vec::new()),
         is_encrypted: true,
@@ -270,7 +270,7 @@ const HEALTH: Health = Health {
 
 #[test]
 fn courtesy_client_is_reported() {
-    let mut answer = LeaderStatus { health: Some(HEALTH), ..answer() };
+    let mut answer = answer();
     answer.clients[0].flags = 0;
     answer.clients[0].awaited_ms = 590_000.into();
     assert_verdict(&of(&answer), State::Degraded, &["in 20 s if another", "otherwise in 9 min"]);
@@ -282,7 +282,7 @@ fn courtesy_client_is_reported() {
 
 #[test]
 fn leaders_health_is_reported() {
-    let with = |health| of(&LeaderStatus { health: Some(health), ..answer() });
+    let with = |health| of(&LeaderStatus { health, ..answer() });
     let evicted = |age_ms| {
         let client = outrider_core::format::ClientId(3);
         let last = RecentEviction { client, age_ms, cause: EvictionCause::Lock };
@@ -348,7 +348,7 @@ fn lost_and_recoverable_blocks_have_different_remedies() {
         let mut summary = BadBlockSummary::new_zeroed();
         summary.scrub_findings = scrub_errors.into();
         let blocks = (300..).zip(recovered).map(bad).collect();
-        let bad_blocks = Some(BadBlockList { summary, blocks });
+        let bad_blocks = BadBlockList { summary, blocks };
         verdict(Ok(&LeaderStatus { bad_blocks, ..answer() }), &[], Duration::ZERO)
     };
     assert_verdict(&with(&[], 0), State::Healthy, &[]);
@@ -397,10 +397,14 @@ fn trouble_of_a_mount_names_its_host_and_file() {
     check(refused, State::Degraded, &["web1:/data", "7 calls for lack of space", "inode 8"]);
 }
 
-fn scrubbed(finished_ms: u64, errors: u32) -> LeaderStatus {
+fn scrubbed_at(finished_ms: u64, errors: u32) -> BadBlockList {
     let mut summary = BadBlockSummary::new_zeroed();
     (summary.scrub_finished_ms, summary.scrub_findings) = (finished_ms.into(), errors.into());
-    LeaderStatus { bad_blocks: Some(BadBlockList { summary, blocks: Vec::new() }), ..answer() }
+    BadBlockList { summary, blocks: Vec::new() }
+}
+
+fn scrubbed(finished_ms: u64, errors: u32) -> LeaderStatus {
+    LeaderStatus { bad_blocks: scrubbed_at(finished_ms, errors), ..answer() }
 }
 
 #[test]

@@ -53,10 +53,8 @@ outrider_core::reload_records! {
             has_signal: bool,
             is_direct: bool,
         }
-        /// The bundle has exported disks. A program that would drop them refuses this record.
-        /// Version 0.3 closes their connections and drops their settings, and refuses it unless
-        /// `at_risk`, the number of guests that this could harm, is 0.
-        85 => DiskExports { count: u64, at_risk: u64 }
+        /// The bundle has exported disks. Only the release before writes this, and it is ignored.
+        85 => DiskExports { reserved: [u64; 2] }
         /// Bytes of an open file whose stores through a mapping are lost.
         86 => LostPages { ino: Ino, start: u64, end: u64 }
         /// The thread and the process group that have opened a directory, and whether another

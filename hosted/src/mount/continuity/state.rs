@@ -13,12 +13,6 @@ pub struct State {
 }
 
 impl State {
-    /// Whether it has exports that version 0.3 refuses.
-    #[must_use]
-    pub fn has_guests_at_risk(&self) -> bool {
-        self.records.iter().any(|it| matches!(it, Record::DiskExports { at_risk: 1.., .. }))
-    }
-
     /// The state with these bytes. An error names the record that was refused.
     pub fn parse(bytes: &[u8]) -> Result<State, String> {
         let mut state = State::default();

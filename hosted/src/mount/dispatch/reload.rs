@@ -65,9 +65,10 @@ impl Dispatcher<Handle<MountNode>> {
             waiters,
             coherence,
             failed_writes,
-            disks,
             directories,
             parked_locks,
+            // They are saved beside the records.
+            disks: _,
             // Without work when nothing is in progress.
             buffers: _,
             workers: _,
@@ -122,7 +123,6 @@ impl Dispatcher<Handle<MountNode>> {
                 client.rejoin.save(records);
                 coherence.save(kernel.now(), records);
                 failed_writes.save(records);
-                records.extend(disks.record());
                 for (&id, pending) in locked(pending).iter() {
                     if matches!(pending.kind, RequestKind::Lock) {
                         let has_signal = pending.signal != Signal::None;

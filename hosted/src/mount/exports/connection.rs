@@ -25,7 +25,6 @@ use super::request::{Command, Disk, DiskRequest, Status};
 use crate::sys::bundle::{self, Fd};
 use message::Message;
 use queue::StartedQueue;
-pub(super) use queues::Layout;
 use queues::Queues;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
@@ -137,8 +136,8 @@ impl Connection {
         Ok(connection)
     }
 
-    pub(super) fn save(&mut self, layout: Layout) -> io::Result<SavedConnection<&Setup>> {
-        self.setup.queues.store(layout)?;
+    pub(super) fn save(&mut self) -> io::Result<SavedConnection<&Setup>> {
+        self.setup.queues.store()?;
         Ok(SavedConnection { setup: &self.setup, mappings: self.mappings.save()? })
     }
 

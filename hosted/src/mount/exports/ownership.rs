@@ -40,7 +40,6 @@ pub use mark::nanoseconds;
 use mark::{Mark, is_full};
 use outrider_core::client::op::query::{ALLOCATED, PREALLOCATED};
 use outrider_core::client::op::{Attr, OpError, Reply};
-use outrider_core::file_locks::Kind;
 use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::VecDeque;
@@ -96,7 +95,7 @@ impl Ownership {
     pub fn new(image: OpenImage, claim: Claim, random: u64) -> Ownership {
         let mut plan = VecDeque::new();
         // A reload may have come just before the unlock.
-        if !claim.is_owner && claim.expected_until.is_none() {
+        if !claim.is_owner {
             plan.push_back(UNLOCK);
         }
         // Or before the path was locked.
@@ -157,10 +156,7 @@ impl Ownership {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let is_resuming = self.claim.is_owner && self.stage == Stage::Unlocked;
-        self.claim.guest != Guest::Running
-            && !self.owes_sync
-            && !is_resuming
-            && !self.claim.is_expected()
+        self.claim.guest != Guest::Running && !self.owes_sync && !is_resuming
     }
 
     /// Whether it has the image, and the mark would refuse its guest on another connection.
@@ -286,8 +282,7 @@ impl Ownership {
         if self.is_calling {
             return None;
         }
-        let idle = self.claim.expected_until.map(Instant).into_iter().chain(self.announce_at).min();
-        self.retry_at.or(idle)
+        self.retry_at.or(self.announce_at)
     }
 
     /// The next call, whose result must be passed to [`handle_answer`](Self::handle_answer).
@@ -338,13 +333,6 @@ impl Ownership {
             return vec![Step::Announce(IS_EXPORTED)];
         }
 
-        // A guest that was expected has not come back in time.
-        let runs = self.claim.guest == Guest::Running && !self.claim.has_left;
-        if self.claim.expected_until.take_if(|at| *at <= now.0).is_some() && !runs {
-            self.claim.refusal = None;
-            return vec![Step::Sync, UNLOCK];
-        }
-
         // The lock of the path must name the file that the guest has.
         let user = self.claim.user(self.image.ino);
         let wanted = self.image.path_id.zip(user).map(|(path_id, (_, ino))| [path_id, ino.0]);
@@ -354,14 +342,14 @@ impl Ownership {
             _ => {}
         }
 
+        let runs = self.claim.guest == Guest::Running && !self.claim.has_left;
         match self.stage {
             Stage::Unlocked if self.claim.has_left && !self.claim.is_owner => {
                 self.claim = self.claim.for_next_guest();
                 vec![Step::Unlock(WRITES, HANDS_OVER)]
             }
             Stage::Unlocked if self.claim.must_probe => {
-                let probes = [Step::Probe(DENIES_WRITES), Step::Probe(WRITES), Step::EndProbes];
-                [&TEST_PATH[..], &probes].concat()
+                [&TEST_PATH[..], &[Step::EndProbes]].concat()
             }
             Stage::Unlocked if self.claim.refusal.is_none() && (runs || self.claim.is_owner) => {
                 self.plan_acquisition(now)
@@ -405,8 +393,7 @@ impl Ownership {
         }
 
         plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadAllocated, Step::ReadMark]);
-        let has_kept_locks = self.claim.expected_until.is_some()
-            || (self.claim.is_owner && self.claim.mtimes.is_none());
+        let has_kept_locks = self.claim.is_owner && self.claim.mtimes.is_none();
         if !has_kept_locks {
             plan.push(Step::TrySync);
         }
@@ -472,8 +459,7 @@ impl Ownership {
                 self.claim.generations = Some([self.mark.generation, self.next_generation]);
 
                 // Writes from before a reload may not be durable.
-                let was_owner = self.claim.expected_until.take().is_some() || self.claim.is_owner;
-                self.owes_sync = was_owner && self.image.is_writable;
+                self.owes_sync = self.claim.is_owner && self.image.is_writable;
                 self.claim.is_owner = true;
                 self.claim.mtimes = None;
                 self.waits_since = None;
@@ -505,9 +491,9 @@ impl Ownership {
 
     /// Why the guest must not have the image whose locks it has just got, if so.
     fn judge(&self, attr: &Attr) -> Option<Refusal> {
-        let Claim { peer, ignores_mark, may_have_had_other, .. } = self.claim;
+        let Claim { peer, may_have_had_other, .. } = self.claim;
         mutant!(GuestArrivesOnReplacement => let may_have_had_other = false);
-        let has_arrived = self.claim.is_arriving() && !ignores_mark && self.image.is_writable;
+        let has_arrived = self.claim.is_arriving() && self.image.is_writable;
         mutant!(GuestArrivesAfterLostWrites => let has_arrived = false);
         // A migration's source that reconnects looks like a destination in all other respects.
         let is_superseded = peer.reconnects && ![0, peer.id].contains(&self.mark.peer);
@@ -570,10 +556,6 @@ impl Ownership {
             | (Step::Test(_), Ok(Reply::FileLock(Some(_)))) => {
                 self.on_conflict(now, step);
             }
-            (Step::Probe(DENIES_WRITES), Ok(Reply::FileLock(lock))) => {
-                self.claim.ignores_mark = lock.is_some_and(|lock| lock.kind == Kind::Exclusive);
-            }
-            (Step::Probe(_), _) => self.claim.ignores_mark &= result == Ok(Reply::FileLock(None)),
             (Step::Stat, Ok(Reply::Attr(attr))) => self.attr = Some(attr),
             (Step::ReadAllocated, Ok(Reply::Count(bits))) => self.allocation = bits,
             (Step::ReadMark, Ok(_)) => self.mark = Mark::parse(bytes),

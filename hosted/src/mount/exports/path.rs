@@ -128,10 +128,10 @@ impl ImagePath {
     }
 }
 
-/// Ends the locks that the exports with the `chosen` ids have on paths.
-pub(super) fn unlock_paths(requests: &Requests, chosen: impl Fn(u64) -> bool) {
+/// Ends the locks that an export has on paths.
+pub(super) fn unlock_paths(requests: &Requests, export_id: u64) {
     let locks = requests.client().with(|node, _| Client::file_locks(node));
-    for lock in locks.iter().filter(|lock| lock.handle == NO_FILE.0 && chosen(lock.owner.id)) {
+    for lock in locks.iter().filter(|lock| lock.handle == NO_FILE.0 && lock.owner.id == export_id) {
         requests.handle_close(lock.file.ino, lock.owner.id);
     }
 }

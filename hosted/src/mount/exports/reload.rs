@@ -6,12 +6,10 @@
 
 use super::calls::Requests;
 use super::ledger::Ledger;
-use super::path::unlock_paths;
 use super::start::raise_file_limit;
 use super::store::Store;
 use super::worker::Origin;
-use super::{DiskExports, Export, Spec, Table};
-use crate::mount::continuity::Record;
+use super::{DiskExports, Spec, Table};
 use crate::sync::locked;
 use crate::sys::bundle::{Bundle, Fd, Slot};
 use crate::sys::fault::{self, IncidentKind};
@@ -49,13 +47,7 @@ struct SavedExport<S = Spec, T = Store> {
     /// The open file, unless it is lost.
     #[serde(deserialize_with = "Option::deserialize")]
     handle: Option<u64>,
-    /// The size of that file.
-    #[serde(deserialize_with = "Option::deserialize")]
-    size: Option<u64>,
-    /// The guest has not got the file's lock, and never will.
-    refused: bool,
-    /// Version 0.3 omits and ignores this.
-    store: Option<T>,
+    store: T,
 }
 
 impl DiskExports {
@@ -67,30 +59,16 @@ impl DiskExports {
 
         for export in &table.all {
             let control = locked(&export.control);
-            let (handle, size) = control.opened.map(|(handle, size)| (handle.0, size)).unzip();
+            let handle = control.opened.map(|(handle, _)| handle.0);
             if Ledger::map(&export.store.ledger)?.is_outdated() {
                 let socket = &export.spec.socket;
                 return Err(io::Error::other(format!("the export {socket} cannot save its state")));
             }
 
-            let refused = control.refusal.is_some();
-            let store = Some(&export.store);
-            let saved = SavedExport { spec: &export.spec, handle, size, refused, store };
+            let saved = SavedExport { spec: &export.spec, handle, store: &export.store };
             Bundle::of(&saved)?.send(&ours)?;
         }
         Ok(saved::Disks { disk_count: Some(table.all.len()), disks: Some(Fd(theirs.into())) })
-    }
-
-    /// The record with which a program learns whether it can take over the exports.
-    pub(in crate::mount) fn record(&self) -> Option<Record> {
-        let is_at_risk = |export: &&Arc<Export>| {
-            let is_too_new = locked(&export.spec.settings).are_too_new_for_0_3();
-            is_too_new || locked(&export.control).peer.is_some()
-        };
-        let all = &locked(&self.0).all;
-        let count = all.len() as u64;
-        let at_risk = all.iter().filter(is_at_risk).count() as u64;
-        (count > 0).then_some(Record::DiskExports { count, at_risk })
     }
 
     /// A slot that has the exports from now on.
@@ -117,11 +95,6 @@ impl DiskExports {
             }
         }
 
-        // Version 0.4 keeps the locks of the exports that it removes.
-        let ids: Vec<u64> =
-            locked(&requests.disks().0).all.iter().map(|export| export.spec.id()).collect();
-        unlock_paths(requests, |id| !ids.contains(&id));
-
         if let Some(slot) = crashed {
             report_failure(DiskExports::continue_crashed(requests, &slot));
         }
@@ -129,16 +102,8 @@ impl DiskExports {
 
     /// Starts the next export that a reloaded process has sent through this socket.
     fn continue_reloaded(requests: &Arc<Requests>, Fd(socket): &Fd) -> io::Result<()> {
-        let SavedExport { spec, handle, size, refused, store } =
-            Bundle::receive(socket)?.parse()?;
-        let handle = handle.map(Handle);
-
-        let (store, origin) = match store {
-            Some(store) => (store, Origin::Reloaded(handle)),
-            None => {
-                (Store::new()?, Origin::Upgraded { opened: handle.zip(size), is_refused: refused })
-            }
-        };
+        let SavedExport { spec, handle, store } = Bundle::receive(socket)?.parse()?;
+        let origin = Origin::Reloaded(handle.map(Handle));
         DiskExports::start(requests, spec, store, origin).map(drop).map_err(io::Error::other)
     }
 
@@ -169,22 +134,26 @@ fn report_failure(result: io::Result<()>) {
 mod tests {
     use super::{Bundle, SavedExport};
     use crate::mount::exports::Call;
-    use crate::sys::bundle::tests::assert_compatible;
+    use crate::sys::bundle::tests::{assert_compatible, sample};
 
-    /// The sample was captured from the program of 8372550c, with the bundle of its reload.
+    /// The sample was captured from the program of c7855479, with the bundle of its reload.
     #[test]
-    fn released_export_is_read_and_written_again_and_needs_its_keys() {
-        let text = include_str!("../../sys/saved/0.3-export.json");
-        assert_compatible(text, Bundle::parse::<SavedExport>, &[]);
+    fn released_export_is_read() {
+        let bundle = sample(include_str!("../../sys/saved/0.6-export.json"));
+        let SavedExport { spec, handle, .. } = bundle.parse::<SavedExport>().unwrap();
+        assert_eq!((spec.socket.as_str(), handle), ("/mnt/a.sock", Some(140_737_488_355_331)));
+        assert!(crate::sync::locked(&spec.target).path.is_some());
     }
 
-    /// The samples follow the source of 8372550c.
+    /// The samples follow the source of c7855479.
     #[test]
     fn released_calls_are_read_and_written_again_and_need_their_keys() {
         for text in [
             r#"{"list": true, "files": []}"#,
             r#"{"remove": "/run/a", "force": false, "files": []}"#,
             r#"{"ino": 2, "socket": "/run/a", "read_only": true, "shared": false,
+                "settings": {"serial": null, "no_space": "fail", "never_waits": false,
+                    "discard": "auto", "sync_first_writes": false},
                 "files": ["file", "listener"]}"#,
         ] {
             assert_compatible(text, Bundle::parse::<Call>, &[]);

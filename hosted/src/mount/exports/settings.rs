@@ -1,4 +1,4 @@
-//! The settings of an export. Their keys cross releases, and the defaults are those of version 0.3.
+//! The settings of an export. Their keys cross releases.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,6 @@ pub struct Settings {
     /// What a request does without space or quota.
     pub no_space: NoSpace,
     /// `Fail` was given, and so also applies to the shared blocks of a reserved image.
-    #[serde(default)]
     pub never_waits: bool,
     /// What a discard does to the blocks.
     pub discard: Discard,
@@ -35,12 +34,6 @@ impl Settings {
     #[must_use]
     pub fn given_no_space(&self) -> Option<NoSpace> {
         (self.never_waits || self.no_space == NoSpace::Wait).then_some(self.no_space)
-    }
-
-    /// Whether version 0.3, which has neither settings nor shared blocks, would behave otherwise.
-    #[must_use]
-    pub fn are_too_new_for_0_3(&self) -> bool {
-        *self != Settings { never_waits: self.never_waits, ..Settings::default() }
     }
 }
 

@@ -27,8 +27,7 @@ pub struct Spec {
     /// Others may use the file at the same time.
     #[serde(rename = "shared")]
     pub is_shared: bool,
-    /// The further settings. Version 0.3 omits and ignores them.
-    #[serde(default)]
+    /// The further settings.
     pub settings: Mutex<Settings>,
 }
 
@@ -63,7 +62,7 @@ pub struct Target {
     /// the mount point. Closing it sends no request.
     #[serde(with = "bundle::descriptor")]
     pub file: OwnedFd,
-    /// The path. Versions up to 0.4 omit and ignore it.
+    /// The path, if it is known.
     pub path: Option<ImagePath>,
     /// The file is not the export's first.
     #[serde(default)]
@@ -111,7 +110,7 @@ pub enum Call {
     },
     /// Adds an export.
     Add(Spec),
-    /// Changes an export, which may be in use. Versions up to 0.4 know neither this nor the next.
+    /// Changes an export, which may be in use.
     Change {
         /// Its socket.
         #[serde(rename = "change")]

@@ -63,7 +63,7 @@ impl DiskExports {
     ) -> Result<Arc<Export>, String> {
         let mut target = locked(&spec.target);
         if target.path.is_none() {
-            // The command, or the previous process, was of an older version.
+            // The command or the previous process has found none.
             target.path = ImagePath::of_file(target.file.as_fd(), &mounts().unwrap_or_default());
         }
         drop(target);

@@ -413,7 +413,7 @@ impl Worker {
 
     /// Does nothing until the pause ends, or the client has changed.
     fn rest(&mut self) {
-        self.save_for_reload();
+        self.store();
         let export = &self.image.export;
         loop {
             let mut control = locked(&export.control);

@@ -365,10 +365,10 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         }),
     },
     MountOption {
-        forms: &["watchdog", "nowatchdog", "witness", "nowitness"],
+        forms: &["watchdog", "nowatchdog"],
         default: "watchdog",
         help: "Whether to run a watchdog. Without one, a mount that was paused may return stale \
-               data. The last two are aliases.",
+               data.",
         effect: Effect::Flag(|it, name| it.watchdog = !name.starts_with("no")),
     },
     MountOption {

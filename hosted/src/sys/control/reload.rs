@@ -54,8 +54,7 @@ struct Ready {
     pipe: u64,
     #[serde(deserialize_with = "Option::deserialize")]
     restarted_with: Option<String>,
-    /// It takes calls. Version 0.2 does not, and omits this.
-    #[serde(default)]
+    /// Always true. The commands of the release before make no call without it.
     calls: bool,
 }
 
@@ -160,13 +159,7 @@ impl Requester {
         last_ready(&self.read().ok()?)?.1.restarted_with.clone()
     }
 
-    /// Whether the mount's version takes [calls](super::calls).
-    #[must_use]
-    pub fn takes_calls(&self) -> bool {
-        last_ready(&self.read().unwrap_or_default()).is_some_and(|(_, ready)| ready.calls)
-    }
-
-    /// Makes such a call. An error is the reason, with its remedy.
+    /// Makes a [call](super::calls). An error is the reason, with its remedy.
     pub fn call(&self, request: &impl Serialize) -> Result<Value, String> {
         let request = Bundle::of(request).map_err(|error| error.to_string())?;
         let mut sent_to = None;
@@ -228,9 +221,9 @@ mod tests {
     #[test]
     fn lines_of_other_releases_are_read() {
         let parse = |text| serde_json::from_str::<Line>(text).unwrap();
-        let ready = parse(r#"{"pipe":7,"restarted_with":null}"#);
-        assert_matches!(ready, Line::Ready(Ready { pipe: 7, calls: false, .. }));
-        let answer = r#"{"request":9,"error":null,"version":"0.2.0","pause_ms":30}"#;
+        let ready = parse(r#"{"pipe":7,"restarted_with":null,"calls":true}"#);
+        assert_matches!(ready, Line::Ready(Ready { pipe: 7, calls: true, .. }));
+        let answer = r#"{"request":9,"error":null,"version":"0.6.0","pause_ms":30}"#;
         assert_eq!(serde_json::to_string(&parse(answer)).unwrap(), answer);
         assert_matches!(parse(r#"{"later":1}"#), Line::Unknown {});
     }

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | a byte of `slots.lock` in [`runtime_dir`] | root's servers that share `/run` |
 //! | a byte of the block device's node | servers of any user that open the same node |
-//! | an abstract socket name | version 0.1, and containers that share only the network namespace |
+//! | an abstract socket name | containers that share only the network namespace |
 //!
 //! A volume in a local file is also covered by [`lock_in_file`](super::lock_in_file).
 //!
@@ -159,7 +159,7 @@ fn slot_byte(volume: &Super, slot: Slot) -> io::Result<i64> {
     Ok((u128::from_be_bytes(volume.digest(b"outrider slot byte", &key)) >> 66) as i64)
 }
 
-/// The abstract socket name, which must stay as version 0.1 computes it.
+/// The abstract socket name, which must be the same in every release.
 fn slot_name(volume: &Super, slot: Slot) -> String {
     let name = volume.digest(b"outrider slot", &[slot.number()]);
     format!("outrider/{:032x}", u128::from_be_bytes(name))

@@ -12,9 +12,8 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{SLOTS, Slot, SlotRecord, State, parse};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{CommitNo, Term};
-use outrider_core::quorum::{ManualFence, slot_address};
+use outrider_core::quorum::slot_address;
 use outrider_hal::Block;
-use outrider_hosted::sys::host::legacy_host_id;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::waiting::Waiting;
 use std::time::Duration;
@@ -58,15 +57,6 @@ impl QuorumBlocks {
     /// The last address of a slot.
     pub(crate) fn address(&self, volume: &Super, slot: Slot) -> Option<Address> {
         slot_address(volume, slot, self.records(volume)[slot.index()].as_ref())
-    }
-
-    /// The slot's last server, if it ran on this host under the host ID of version 0.1. The caller
-    /// holds the slot lock, which proves that this server has exited, so no manual fence is needed.
-    pub(crate) fn exited_here(&self, volume: &Super, slot: Slot) -> Option<ManualFence> {
-        let (_, block) = self.iter().find(|(at, _)| *at == slot)?;
-        let last = parse(block, &volume.volume(), QUORUM_BLKNO, slot).ok()??;
-        (Some(last.host) == legacy_host_id(volume))
-            .then_some(ManualFence::Incarnation(last.incarnation))
     }
 
     /// The newest commit that any server has seen confirmed, with its term.

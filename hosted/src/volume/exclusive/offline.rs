@@ -137,7 +137,6 @@ impl Offline {
             let parsed = parse(block, &volume.volume(), QUORUM_BLKNO, slot);
             let last = parsed.ok().flatten();
             let is_this_boot = last.is_some_and(|last| last.boot == self.here.boot);
-            fenced.extend(blocks.exited_here(volume, slot).filter(|_| is_this_boot));
             let new = stopped_record(slot, parsed, self.here.host, &fenced);
             let new = new.map_err(|obstacle| explain(obstacle, ""))?;
             if let Some(SlotRecord { incarnation, state, .. }) = new.and(last)

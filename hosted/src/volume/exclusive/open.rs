@@ -19,7 +19,7 @@
 //!   only when no process has it.
 //! * Every process that has the open file also has the listening socket, and served on it.
 //! * Descriptors are exchanged only with processes of the same user, or of root.
-//! * The socket has an abstract name, which version 0.1 uses too, and which any user can bind. If
+//! * The socket has an abstract name, which any user can bind. If
 //!   another process has it, root listens in the [runtime directory](runtime_dir) instead, and
 //!   other users share nothing. The claim itself never depends on the name.
 

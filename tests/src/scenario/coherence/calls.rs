@@ -16,7 +16,6 @@ use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
     Op, OpError, OpenAccess, RenameMode, SetAttr, XattrMode, XattrNameBuf,
 };
-use outrider_core::format::features::INCOMPAT_ACLS;
 use outrider_hal::BLOCK_BYTES;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -83,11 +82,6 @@ impl Plan {
         } else {
             4
         }
-    }
-
-    /// The features that its calls need.
-    pub(super) fn features(&self) -> u64 {
-        if matches!(self.focus, Focus::Acl) { INCOMPAT_ACLS } else { 0 }
     }
 
     /// What starts the threads of a host.

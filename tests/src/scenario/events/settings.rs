@@ -15,7 +15,6 @@ use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::node::MountState;
-use outrider_core::format::features::INCOMPAT_SETTINGS;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -123,7 +122,7 @@ impl Workload for Changer {
             self.enabled.add(features.count_ones().into());
             return Some(self.pause());
         }
-        let wanted = Wanted { blocks, features: features | INCOMPAT_SETTINGS };
+        let wanted = Wanted { blocks, features };
         world.with(operator, |at: &mut Configurer, _| at.ask(wanted));
         Some(MILLI * 20)
     }

@@ -87,10 +87,8 @@ impl Snapshotter {
 
     /// A deletion, or with that feature perhaps a change of the hold.
     fn change(&mut self, snapshot: &Snapshot) -> ClientRequest<'static> {
-        if !self.volume.has_snapshot_holds() {
-            return ClientRequest::DeleteSnapshot(snapshot.era.0.into());
-        }
-        let varies = self.duty.get() != Duty::DeleteAll && self.rng.one_in(3);
+        let may_hold = self.volume.has_snapshot_holds() && self.duty.get() != Duty::DeleteAll;
+        let varies = may_hold && self.rng.one_in(3);
         let (action, time_s) = match (snapshot.has_hold(1), varies) {
             (false, true) => (SnapshotAction::Hold, 2),
             (true, false) => (SnapshotAction::Release, 1),

@@ -24,7 +24,6 @@ use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, XattrMode, XattrNameBuf};
-use outrider_core::format::super_block::Super;
 use outrider_hal::Instant;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -126,7 +125,6 @@ struct Mounted {
 pub struct Applications {
     kernels: Kernels,
     behaviour: Behaviour,
-    has_tags: bool,
     app_hosts: Vec<ApplicationHost>,
     rng: Rng,
     disruptions: Disruptions,
@@ -136,11 +134,10 @@ pub struct Applications {
 }
 
 impl Applications {
-    /// Applications on these machines, which mount this volume.
+    /// Applications on these machines.
     #[must_use]
     pub fn new(
         world: &mut World,
-        volume: &Super,
         hosts: impl Iterator<Item = HostId>,
         rng: Rng,
         disruptions: Disruptions,
@@ -158,7 +155,6 @@ impl Applications {
         Applications {
             kernels,
             behaviour,
-            has_tags: volume.has_archive(),
             app_hosts: hosts.map(app_host).collect(),
             rng,
             disruptions,
@@ -234,7 +230,6 @@ impl Applications {
             let application = Application {
                 process,
                 calls: self.calls,
-                has_tags: self.has_tags,
                 rng: RefCell::new(rng),
                 seen: Rc::clone(&self.seen),
                 files: RefCell::new(Vec::new()),
@@ -338,8 +333,6 @@ impl Workload for Applications {
 
 /// The program of one process.
 struct Application {
-    /// The volume has tagged attributes.
-    has_tags: bool,
     process: Process,
     calls: Calls,
     rng: RefCell<Rng>,
@@ -467,7 +460,7 @@ impl Application {
             "scoutfs.totl.1.2.3",
             "scoutfs.hide.srch.totl.1.2.3",
         ];
-        let text = NAMES[self.below(if self.has_tags { NAMES.len() as u64 } else { 1 }) as usize];
+        let text = NAMES[self.below(NAMES.len() as u64) as usize];
         let name = XattrNameBuf::parse(text.as_bytes()).expect("a name");
         let modes = [XattrMode::Any, XattrMode::Create, XattrMode::Replace];
         let mode = modes[self.below(5).saturating_sub(2) as usize];

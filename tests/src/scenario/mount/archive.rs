@@ -31,15 +31,13 @@ use crate::sim::time::{MILLI, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::node::{MountLimits, MountState};
-use outrider_core::format::features::INCOMPAT_ARCHIVE;
 use programs::{Model, Program};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-const EVENTS: Rules =
-    Rules { features: INCOMPAT_ARCHIVE, always: &[Event::Reload], ..super::EVENTS };
+const EVENTS: Rules = Rules { always: &[Event::Reload], ..super::EVENTS };
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {

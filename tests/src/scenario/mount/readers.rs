@@ -79,9 +79,7 @@ impl Reader {
             match page.through.next().filter(|_| !page.end) {
                 Some(next) => self.first = next,
                 None => {
-                    let has_tags = |at: &Platform| at.mount.config().volume.has_archive();
-                    self.reads_tags =
-                        self.feed == Feed::Data && world.guest(host).is_some_and(has_tags);
+                    self.reads_tags = self.feed == Feed::Data;
                     self.first = Position::FIRST;
                     self.feed = if self.feed == Feed::Meta { Feed::Data } else { Feed::Meta };
                 }

@@ -3,11 +3,8 @@
 use crate::check::discards::DISCARDS;
 use crate::scenario::Scenario;
 use crate::scenario::events::{Event, Rules};
-use outrider_core::format::features::INCOMPAT_SETTINGS;
 
-/// Only a volume with settings can be trimmed.
-const EVENTS: Rules =
-    Rules { features: INCOMPAT_SETTINGS, always: &[Event::Trim], ..super::EVENTS };
+const EVENTS: Rules = Rules { always: &[Event::Trim], ..super::EVENTS };
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {

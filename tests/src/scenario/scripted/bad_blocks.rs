@@ -129,7 +129,7 @@ fn without_redundancy() -> Result<(), Violation> {
     stage.require("the mount logs the block once", logged == [lost])?;
     run(&mut stage.world, SECOND * 20)?;
     stage.require("the block stays listed", listed(&stage.world) == [lost])?;
-    // A leader of version 0.5 stores nothing, so the next one needs the mount's report.
+    // Without the stored list, the next leader needs the mount's report.
     for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
         stage.world.disk_mut().overwrite(blkno, Rc::new(Block::ZERO));
     }

@@ -187,7 +187,7 @@ fn epoch_lands_twice() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// The copy of the eviction epoch is erased, as by a repair of version 0.2.
+/// The copy of the eviction epoch is erased.
 pub const EPOCH_COPY_LOST: Script =
     Script { name: "the copy of the eviction epoch is lost", run: epoch_copy_lost };
 

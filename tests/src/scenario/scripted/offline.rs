@@ -9,8 +9,6 @@ use super::journals::stage::{OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::model::{User, name};
-use crate::scenario::configurer::Wanted;
-use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MINUTE, SECOND};
@@ -24,7 +22,6 @@ use outrider_core::client::op::{
     FallocateMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::format::Ino;
-use outrider_core::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_DEFAULT};
 use outrider_core::format::item::{Protection, Time};
 use outrider_core::format::key::FileBlock;
 use zerocopy::FromBytes;
@@ -291,24 +288,4 @@ fn flush_fails() -> Result<(), Violation> {
     (0..2).try_for_each(|_| stage.answers(WRITER, &sealed.stage(source, ALL), Err(OpError::Io)))?;
     let source = stage.source(WRITER, &data)?;
     stage.changes(WRITER, &sealed.stage(source, ALL), 4)
-}
-
-/// The feature is enabled while the volume is mounted.
-pub const ENABLED: Script = Script { name: "the archive is enabled in use", run: enabled };
-
-fn enabled() -> Result<(), Violation> {
-    let mut stage = pair(47).features(INCOMPAT_DEFAULT & !INCOMPAT_ARCHIVE).build();
-    stage.add_configurer();
-    stage.boot()?;
-    let File { ino, .. } = stage.file_with(WRITER, "file", &content(10))?;
-    let seal = Op::Archive(ArchiveOp::Seal { ino });
-    stage.answers(OTHER, &seal, Err(OpError::NotSupported))?;
-    stage.stat(OTHER, ino)?;
-    let wanted = Wanted { blocks: 0, features: INCOMPAT_ARCHIVE };
-    stage.ask(wanted);
-    let has_heard = |at: &Platform| at.mount.config().volume.has_archive();
-    stage.until("the mount has heard", |world| world.guest(OTHER).is_some_and(has_heard))?;
-    let sealed = stage.seal(OTHER, ino)?;
-    stage.changes(OTHER, &sealed.release(ALL), 4)?;
-    stage.audit_volume()
 }

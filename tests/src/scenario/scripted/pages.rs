@@ -4,7 +4,7 @@
 use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
 use crate::check::Violation;
-use crate::sim::cluster::volume::formatted_without;
+use crate::sim::cluster::volume::formatted;
 use crate::sim::cluster::{Builder, fault_free};
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MINUTE, SECOND};
@@ -13,7 +13,6 @@ use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::{NewMode, NewNode, Op, SetAttr, WriteAt};
-use outrider_core::format::features::INCOMPAT_INODE_LOCKS;
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 
@@ -66,16 +65,12 @@ pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
 }
 
 /// The read waits for the write-back, which overtakes the waiting page reads.
+///
+/// Those request the file's own lock. That revokes the rest of the group's grant, so they also wait
+/// for a second invalidation, which skips their pages. Their pages may then be dirty, so the read
+/// waits for a third, under the file's lock.
 pub(super) fn stored_and_read() -> Result<(), Violation> {
-    [false, true].into_iter().try_for_each(stored_and_read_with)
-}
-
-/// With inode locks, the waiting page reads request the file's own lock. That revokes the rest of
-/// the group's grant, so they also wait for a second invalidation, which skips their pages.
-/// Their pages may then be dirty, so the read waits for a third, under the file's lock.
-fn stored_and_read_with(has_inode_locks: bool) -> Result<(), Violation> {
-    let volume = formatted_without(1, if has_inode_locks { 0 } else { INCOMPAT_INODE_LOCKS });
-    let world = Builder::new(24).on(volume).mounts(2).boot_ids().build().world;
+    let world = Builder::new(24).on(formatted(1)).mounts(2).boot_ids().build().world;
     let (mut world, mapped, File { ino, handle, .. }) = mapping_in(world, true)?;
     let world = &mut world;
     let read = begin(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 });
@@ -88,15 +83,13 @@ fn stored_and_read_with(has_inode_locks: bool) -> Result<(), Violation> {
     run(world, SECOND)?;
     require(world, has_ended(world, MAPPER, stored), "a page and its lock wait for each other")?;
     complete_invalidation(world, Mode::Read)?;
-    if has_inode_locks {
-        run(world, SECOND)?;
-        let is_served = asked.iter().any(|call| has_ended(world, MAPPER, *call));
-        require(world, !is_served, "a file's pages are cached under two locks")?;
-        complete_invalidation(world, Mode::Null)?;
-        run(world, SECOND)?;
-        require(world, !has_ended(world, OTHER, read), "a read has missed what was stored")?;
-        complete_invalidation(world, Mode::Read)?;
-    }
+    run(world, SECOND)?;
+    let is_served = asked.iter().any(|call| has_ended(world, MAPPER, *call));
+    require(world, !is_served, "a file's pages are cached under two locks")?;
+    complete_invalidation(world, Mode::Null)?;
+    run(world, SECOND)?;
+    require(world, !has_ended(world, OTHER, read), "a read has missed what was stored")?;
+    complete_invalidation(world, Mode::Read)?;
     for (host, call) in asked.into_iter().map(|call| (MAPPER, call)).chain([(OTHER, read)]) {
         let data = end(world, host, call)?.data;
         require(world, data == b"new", "what was stored is lost")?;

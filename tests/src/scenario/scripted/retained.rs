@@ -11,10 +11,9 @@ use super::{Script, run};
 use crate::check::Violation;
 use crate::check::late_writes::LateWriteChecker;
 use crate::model::name;
-use crate::scenario::operator::AdminRequest;
 use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::cluster::Cluster;
-use crate::sim::cluster::volume::{formatted, volume};
+use crate::sim::cluster::volume::formatted;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
@@ -25,14 +24,9 @@ use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr, WriteAt};
-use outrider_core::format::block::{Magic, Volume, seal};
-use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
-use outrider_core::format::super_block::{INCOMPAT_DECLARATIONS, Super};
-use outrider_core::format::wire::message::ClientRequest;
-use outrider_core::format::{BLOCK_BYTES, Block};
-use std::rc::Rc;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::super_block::Super;
 use std::time::Duration;
-use zerocopy::IntoBytes;
 
 const THIRD: HostId = HostId(OTHER.0 + 1);
 /// The servers' recovery window and I/O lifetime.
@@ -463,58 +457,6 @@ fn no_leader() -> Result<(), Violation> {
     stage.expect_file("own", &NEW);
     stage.expect_file("idle", &[OLD, NEW].concat());
     stage.audit()
-}
-
-/// A mount dies on a volume without the feature, and keeps its locks for the I/O lifetime.
-pub const WITHOUT_DECLARATIONS: Script =
-    Script { name: "a mount dies without a declaration", run: without_declarations };
-
-fn formatted_without_declarations() -> (DiskImage, Super) {
-    let (mut image, with) = formatted(WRITER.0);
-    let mut fields = *with.fields();
-    fields.incompat = (fields.incompat.get() & !INCOMPAT_DECLARATIONS).into();
-    for blkno in [SUPER_BLKNO, spare_blkno(with.blocks())] {
-        let mut block = Block::ZERO;
-        block.0.copy_from_slice(fields.as_bytes());
-        let unseeded = Volume { crc_seed: 0, ..with.volume() };
-        seal(&mut block, &unseeded, Magic::Super, blkno, with.generation());
-        image.write(blkno.0, Rc::new(block));
-    }
-    let without = volume(&image).expect("it was just sealed");
-    (image, without)
-}
-
-fn without_declarations() -> Result<(), Violation> {
-    let mut stage = start_on(formatted_without_declarations(), false)?;
-    let shared = share(&mut stage)?;
-    die_writing(&mut stage, shared)?;
-    let stat = begin(&mut stage.world, OTHER, Op::Getattr { ino: shared.ino });
-    waits(&mut stage, OTHER, stat, RECOVERY + LIFETIME - SECOND * 2)?;
-    ends(&mut stage, OTHER, stat, SECOND * 3)?;
-    let declarations = mount(&stage.world, OTHER).counters().declarations;
-    stage.require("nothing is declared", declarations == 0)
-}
-
-/// The feature is enabled while a mount has a write in flight. Then the mount dies.
-pub const ENABLED_IN_USE: Script =
-    Script { name: "declarations are enabled during a write", run: enabled_in_use };
-
-fn enabled_in_use() -> Result<(), Violation> {
-    let mut stage = start_on(formatted_without_declarations(), true)?;
-    let shared = share(&mut stage)?;
-    submit_overwrite(&mut stage, shared)?;
-    hold_writes(&mut stage);
-    let mut wanted = *stage.volume.settings();
-    wanted.features |= INCOMPAT_DECLARATIONS;
-    let request = ClientRequest::Configure(wanted);
-    stage.world.add_host("operator", AdminRequest { volume: stage.volume, request });
-    stage.until("it declares", |world| writer(world).counters().declarations > 0)?;
-    run(&mut stage.world, SECOND)?;
-    stage.world.crash(WRITER);
-    let (died_at, shared) = (stage.world.now(), open(&mut stage, OTHER, "shared")?);
-    within(&stage, died_at, RECOVERY + SECOND)?;
-    let written = overwrite(&mut stage, shared, &NEW);
-    waits(&mut stage, OTHER, written, SECOND * 2)
 }
 
 /// New files, a file that two mounts write in turn, and a pass over many files need few requests.

@@ -10,7 +10,6 @@ use super::calls::{File, begin, begin_with, call, create_named, end, fsync, outc
 use super::journals::stage::{OTHER, WRITER, pair, writer};
 use crate::check::Violation;
 use crate::model::OpOutput;
-use crate::sim::cluster::volume::formatted_without;
 use crate::sim::cluster::{Builder, Cluster, state};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MICRO, MILLI, SECOND};
@@ -20,7 +19,6 @@ use outrider_core::client::node::MountState;
 use outrider_core::client::op::{
     FallocateMode, Op, OpenAccess, OpenHow, Reply, SyncScope, WriteAt,
 };
-use outrider_core::format::features::INCOMPAT_JOURNALS;
 use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::quorum::{Refusal, Role};
 use outrider_core::server::Server;
@@ -239,7 +237,7 @@ fn mount_in_doubt() -> Result<(), Violation> {
         Ok((WRITER, file))
     };
     // A journal would show the revert too.
-    let plan = || pair(60).on(formatted_without(2, INCOMPAT_JOURNALS));
+    let plan = || pair(60).each_mount(|mount| mount.limits.journal_blocks = 0);
     let (mut stage, snapshot, _, file) = snapshot_at(plan, reach)?;
     stage.sync("late")?;
     stage.sync("later")?;

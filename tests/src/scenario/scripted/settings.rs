@@ -23,10 +23,9 @@ use outrider_core::client::node::{Mount, MountLimits, MountState, Refusal};
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::format::features::{
-    INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS,
-    INCOMPAT_WIRE_ENCRYPTION,
+    INCOMPAT_CLONES, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_WIRE_ENCRYPTION,
 };
-use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
+use outrider_core::format::layout::spare_blkno;
 use outrider_core::format::root::Root;
 use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::wire::message::{NodeId, Obstacle, Reason};
@@ -40,25 +39,13 @@ const SERVERS: [HostId; 2] = [HostId(0), HostId(1)];
 /// The size of the device. The hosts see only [`BLOCKS`] at first.
 const LARGE: u64 = 2 * BLOCKS;
 const GROW: Wanted = Wanted { blocks: LARGE, features: 0 };
-const ENABLE: Wanted = Wanted { blocks: 0, features: INCOMPAT_SETTINGS };
+const ENABLE: Wanted = Wanted { blocks: 0, features: INCOMPAT_CLONES };
 
 /// A new volume on a larger device.
 fn image(is_redundant: bool) -> DiskImage {
     let (mut image, _) =
         formatted_without(WRITER.0, if is_redundant { 0 } else { INCOMPAT_REDUNDANCY });
     image.grow(LARGE - BLOCKS);
-    image
-}
-
-/// The same, without any feature.
-fn image_without_features() -> DiskImage {
-    let mut image = image(false);
-    let plain = volume(&image).expect("it was just made").with_features(0);
-    for blkno in [SUPER_BLKNO, spare_blkno(BLOCKS)] {
-        let mut block = Block::ZERO;
-        plain.seal(&mut block, blkno);
-        image.write(blkno.0, Rc::new(block));
-    }
     image
 }
 
@@ -292,22 +279,20 @@ fn old_size() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A volume without features gets the settings, journals and a new size while it is in use.
+/// A volume gets a feature and a new size while it is in use.
 pub const ENABLED: Script = Script { name: "features are enabled in use", run: enabled };
 
 fn enabled() -> Result<(), Violation> {
-    let mut cluster = Cluster::before_rescan(image_without_features())?;
+    let mut cluster = Cluster::before_rescan(image(false))?;
     cluster.sync("before")?;
     let first = cluster.leader();
     cluster.change(ENABLE)?;
-    cluster.change(Wanted { blocks: 0, features: INCOMPAT_JOURNALS })?;
     cluster.rescan(LARGE, None);
     cluster.change(GROW)?;
     let stored = cluster.stored();
-    let wanted = (INCOMPAT_SETTINGS | INCOMPAT_JOURNALS, LARGE);
+    let wanted = (cluster.volume.settings().features | INCOMPAT_CLONES, LARGE);
     cluster.require("all is stored", (stored.features, stored.blocks) == wanted)?;
     cluster.require("the leader has stayed", cluster.leader() == first)?;
-    // The follower has not read the new super block.
     cluster.world.crash(first);
     cluster.sync("after")?;
     cluster.audit_and_settle()
@@ -377,9 +362,7 @@ pub const POWER_CUTS: Script =
     Script { name: "the power fails in a change of the settings", run: power_cuts };
 
 fn power_cuts() -> Result<(), Violation> {
-    let journals = Wanted { blocks: 0, features: INCOMPAT_JOURNALS };
-    let old = cut_each_write(image_without_features(), ENABLE)?;
-    cut_each_write(cut_each_write(old, journals)?, GROW)?;
+    cut_each_write(cut_each_write(image(false), ENABLE)?, GROW)?;
     cut_each_write(image(true), GROW).map(drop)
 }
 
@@ -435,7 +418,7 @@ pub(super) fn each_cut(
 fn recover(image: DiskImage, wanted: Wanted, either: [Settings; 2]) -> Result<(), Violation> {
     let stored = volume(&image).expect("the super block is never torn");
     let found = *amended(&image, &stored).settings();
-    // The spare is written before the super block, and after a grow.
+    // The spare is written after a grow.
     let wrong =
         check(&image, &stored).into_iter().find(|it| !matches!(it.id, Id::Spare | Id::RootCopy));
     let mut cluster = Cluster::with_configurer(image, false)?;

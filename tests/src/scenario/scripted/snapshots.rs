@@ -37,7 +37,9 @@ use outrider_core::format::checksums::Unit;
 use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_DEFAULT, INCOMPAT_SNAPSHOTS};
 use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotSpec};
 use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::message::{ClientRequest, FreezeResult};
+use outrider_core::format::wire::message::{
+    ClientRequest, FreezeResult, SnapshotAction, SnapshotChange,
+};
 use outrider_core::store::reserves::Floors;
 
 pub(super) const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS;
@@ -89,7 +91,8 @@ pub fn create(stage: &mut Cluster, name: &str) -> Result<Snapshot, Violation> {
 }
 
 fn begin_deletion(stage: &mut Cluster, snapshot: &Snapshot) -> HostId {
-    begin_request(stage, ClientRequest::DeleteSnapshot(snapshot.era.0.into()))
+    let change = SnapshotChange { era: snapshot.era, action: SnapshotAction::Delete, time_s: 0 };
+    begin_request(stage, ClientRequest::ChangeSnapshot(change))
 }
 
 fn await_removal(stage: &mut Cluster, snapshot: &Snapshot) -> Result<(), Violation> {

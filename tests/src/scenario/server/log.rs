@@ -295,8 +295,6 @@ impl Log {
             },
             (Part::Answer(None), _) => self.on_answer(at, &parse(message)?),
             (Part::Answer(_), Kind::CompactReady | Kind::Compacted) => Ok(()),
-            // A volume may get its settings after the first trims.
-            (Part::Answer(Some(ErrorCode::BadFeature)), Kind::Trim) => Ok(()),
             (Part::Answer(Some(error)), kind) => {
                 use ErrorCode::{Busy, Io, NoSpace, TooMany};
                 self.refusals += u64::from(error != Busy);

@@ -153,8 +153,7 @@ fn reports_keep_their_released_fields() {
     fs::write(at.join("f"), "x").unwrap();
     fs::File::open(at.join("f")).unwrap().sync_all().unwrap();
     volume.await_paths();
-    let mut missing: BTreeSet<&str> =
-        include_str!("json-fields.txt").lines().collect();
+    let mut missing: BTreeSet<&str> = include_str!("json-fields.txt").lines().collect();
     for command in ["status", "df", "stat", "statfs", "locks", "print", "check", "scrub"] {
         let path = if ["print", "check"].contains(&command) { volume.device() } else { at.clone() };
         typed_paths(command, &printed(&[command], &path, &[]))

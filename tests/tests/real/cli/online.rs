@@ -207,38 +207,21 @@ fn features_are_selected_by_name() {
         outrider(&device, &args, 0);
         features()
     };
-    assert_eq!(mkfs(&["-O", "^settings,^acls"]), mkfs(&[]) & !0x21);
-    assert_eq!(mkfs(&["-O", "none,acls", "-O", "journals"]), 0x11);
-    assert_eq!(["0.2", "0.3"].map(|version| mkfs(&["--compat", version])), [0xb71; 2]);
-    assert_eq!(mkfs(&["--compat", "0.4"]), mkfs(&["--compat", "0.3", "-O", "checksums"]));
-    assert_eq!(mkfs(&["--compat", "0.1"]), 0);
+    assert_eq!(mkfs(&["-O", "^checksums,^redundancy"]), mkfs(&[]) & !0x10040);
+    assert_eq!(mkfs(&["-O", "none,redundancy", "-O", "checksums"]), mkfs(&[]));
+    assert_eq!(mkfs(&["-O", "none"]), 0xb31);
     let unknown = outrider(&device, &["mkfs", "-f", "-O", "acl", "PATH"], 2);
-    assert!(unknown.contains("acls, journals, settings"), "{unknown}");
-    assert!(outrider(&device, &["enable", "settings", "PATH"], 1).contains("no server is running"));
-    assert!(outrider(&device, &["enable", "acls", "PATH"], 1).contains("tune -O acls"));
-    outrider(&device, &["tune", "-O", "settings,redundancy", "PATH"], 0);
-    assert_eq!(features(), 0x60);
-    volume.check();
-}
+    assert!(unknown.contains("redundancy, quotas"), "{unknown}");
+    let required = outrider(&device, &["mkfs", "-f", "-O", "^acls", "PATH"], 2);
+    assert!(required.contains("every volume needs acls"), "{required}");
 
-#[test]
-fn whole_set_of_features_is_enabled_by_its_name() {
-    let Some(volume) = Volume::empty() else { return };
-    let (device, voter) = (volume.device(), format!("0,127.0.0.1,{}", unused_port()));
-    outrider(&device, &["mkfs", "-s", "64M", "--compat", "0.1", "-Q", &voter, "PATH"], 0);
-    let mut server = volume.serve();
-    let (mount, at) = volume.mount("at");
-    assert!(outrider(&at, &["status", "PATH"], 0).contains(", features 0.1\n"));
-    let said = outrider(&at, &["enable", "0.2", "PATH"], 0);
-    assert!(said.contains("enabled 0.2 without acls") && said.contains("tune -O 0.2"), "{said}");
-    let again = json(&at, &["enable", "--json", "0.2", "PATH"]);
-    assert_eq!((&again["changed"], &again["missing"][0]), (&false.into(), &"acls".into()));
-    assert_eq!(again["features"].as_array().unwrap().len(), 5);
-    mount.stop();
-    server.stop();
-    outrider(&device, &["tune", "-O", "0.2", "PATH"], 0);
     let status = outrider(&device, &["status", "PATH"], 3);
-    let features = ", features 0.2\nA new volume would also have: redundancy, checksums\n";
-    assert!(status.contains(features), "{status}");
+    let lacking = ", features 0.2\nA new volume would also have: redundancy, checksums\n";
+    assert!(status.contains(lacking), "{status}");
+    assert!(outrider(&device, &["enable", "quotas", "PATH"], 1).contains("no server is running"));
+    assert!(outrider(&device, &["enable", "0.2", "PATH"], 0).contains("already enabled"));
+    assert!(outrider(&device, &["enable", "redundancy", "PATH"], 1).contains("tune -O redundancy"));
+    outrider(&device, &["tune", "-O", "snapshots,redundancy", "PATH"], 0);
+    assert_eq!(features(), 0x8cb71);
     volume.check();
 }

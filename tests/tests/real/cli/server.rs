@@ -167,17 +167,15 @@ fn inherited_ignored_signal_stays_ignored() {
 }
 
 #[test]
-fn watchdog_is_disabled_by_either_flag() {
+fn watchdog_is_disabled_by_its_flag() {
     let volume = Volume::unprivileged(1);
-    for flag in ["--no-watchdog", "--no-witness"] {
-        let mut command = Command::new(program());
-        command.args(["server", flag, "--slot", "0"]).arg(volume.device());
-        let mut server = Process::start(&mut command);
-        server.expect_line("listens at");
-        let children = format!("/proc/{0}/task/{0}/children", server.id());
-        assert_eq!(std::fs::read_to_string(children).unwrap(), "", "{flag}");
-        server.stop();
-    }
+    let mut command = Command::new(program());
+    command.args(["server", "--no-watchdog", "--slot", "0"]).arg(volume.device());
+    let mut server = Process::start(&mut command);
+    server.expect_line("listens at");
+    let children = format!("/proc/{0}/task/{0}/children", server.id());
+    assert_eq!(std::fs::read_to_string(children).unwrap(), "");
+    server.stop();
 }
 
 #[test]

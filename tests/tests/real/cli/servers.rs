@@ -13,11 +13,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A volume with these slots, each at `host`.
-fn make(host: &str, slots: u8, features: &str) -> Option<Volume> {
+fn make(host: &str, slots: u8) -> Option<Volume> {
     let volume = Volume::empty()?;
     let voters: Vec<_> =
         (0..slots).map(|slot| format!("-Q{slot},{host},{}", unused_port())).collect();
-    let mut args = vec!["mkfs", "-s", "64M", "--lease-ms", "2000", "-O", features, "PATH"];
+    let mut args = vec!["mkfs", "-s", "64M", "--lease-ms", "2000", "PATH"];
     args.extend(voters.iter().map(String::as_str));
     outrider(&volume.device(), &args, 0);
     Some(volume)
@@ -45,7 +45,7 @@ fn all_servers_are_replaced_under_load() {
     if !Need::Python.is_met() {
         return;
     }
-    let Some(volume) = make("127.0.0.1", 3, "settings") else { return };
+    let Some(volume) = make("127.0.0.1", 3) else { return };
     let mut servers = [0, 1, 2].map(|slot| serve(&volume, slot, &[]));
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
     fill(&here.join("kept"), 2);
@@ -101,7 +101,7 @@ fn all_servers_are_replaced_under_load() {
 
 #[test]
 fn only_server_moves_under_a_mount_and_repair_keeps_its_address() {
-    let Some(volume) = make("localhost", 1, "settings") else { return };
+    let Some(volume) = make("localhost", 1) else { return };
     assert_eq!([listed(&volume, "state"), listed(&volume, "host_name")], [["new"], ["localhost"]]);
     let mut server = serve(&volume, 0, &[]);
     let (mount, at) = volume.mount("one");
@@ -132,18 +132,14 @@ fn only_server_moves_under_a_mount_and_repair_keeps_its_address() {
 
 #[test]
 fn impossible_changes_get_one_line() {
-    let Some(volume) = make("127.0.0.1", 1, "^settings") else { return };
+    let Some(volume) = make("127.0.0.1", 1) else { return };
     let refused = |args: &[&str], status, what: &str| {
         let line = outrider(&volume.device(), args, status);
         assert!(line.starts_with("outrider: ") && line.contains(what), "{args:?}: {line}");
     };
     let start = |slot, address| ["server", "--slot", slot, "--address", address, "PATH"];
     let address = new_address();
-    refused(&["tune", "-Q", "0,localhost,7", "PATH"], 2, "needs -O settings");
     refused(&["tune", "-Q", "0,a.invalid,7", "PATH"], 1, "cannot resolve a.invalid");
-    refused(&start("1", &address), 1, "lacks the feature settings");
-    refused(&["servers", "add", "1", "PATH"], 1, "lacks the feature settings");
-    outrider(&volume.device(), &["tune", "-O", "settings", "PATH"], 0);
     let mut server = serve(&volume, 0, &[]);
     let taken = &listed(&volume, "endpoint")[0];
     refused(&start("1", taken), 1, "slot 0 of");

@@ -7,7 +7,7 @@ use super::online::{assert_filled, assert_second_reader_agrees, fill, json, outr
 use crate::loop_device::LoopDevice;
 use crate::namespace::Namespace;
 use crate::needs::Need;
-use crate::process::{Process, program, until, unused_port};
+use crate::process::{Process, program, until};
 use crate::volume::{Mount, Volume};
 use outrider_hosted::platform::disk::count_blocks;
 use rustix::fs::{SeekFrom, seek};
@@ -150,20 +150,6 @@ fn device_is_measured_during_a_discard() {
     outrider(&at, &["thaw", "PATH"], 0);
     assert!(discard.wait().success());
     drop((file, device));
-    mount.stop();
-    server.stop();
-}
-
-#[test]
-fn trim_needs_the_feature_settings() {
-    let Some(volume) = Volume::empty() else { return };
-    let voter = format!("0,127.0.0.1,{}", unused_port());
-    outrider(&volume.device(), &["mkfs", "-s", "64M", "-O", "^settings", "-Q", &voter, "PATH"], 0);
-    let mut server = volume.serve();
-    let (mount, at) = volume.mount("one");
-    assert!(outrider(&at, &["trim", "PATH"], 1).contains("settings"));
-    outrider(&at, &["enable", "settings", "PATH"], 0);
-    outrider(&at, &["trim", "PATH"], 0);
     mount.stop();
     server.stop();
 }

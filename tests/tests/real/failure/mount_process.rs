@@ -112,8 +112,7 @@ fn umount_reports_eviction() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     // The mount is paused past the recovery window, without a watchdog to kill it.
     let mut server = volume.serve();
-    // This also tests `nowitness`, the old name of `nowatchdog`.
-    let (mut mount, at) = volume.mount_with("at", "nowitness,rejoin=never");
+    let (mut mount, at) = volume.mount_with("at", "nowatchdog,rejoin=never");
     mount.process.signal(Signal::STOP);
     server.expect_line("is evicted");
     mount.process.signal(Signal::CONT);

@@ -179,7 +179,7 @@ fn zeroing_in_an_unreadable_block_fails_only_that_call() {
 
 #[test]
 fn unreadable_block_fails_only_the_calls_that_need_it() {
-    for options in [&[][..], &["--compat", "0.3"]] {
+    for options in [&[][..], &["-O", "^checksums"]] {
         let Some(volume) = Volume::with("64M", 1, options) else { return };
         let device = FaultyDevice::over(&volume.device(), &Fault::None);
         let volume = volume.on(&device.path());

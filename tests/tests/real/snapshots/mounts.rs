@@ -43,7 +43,7 @@ fn mounted_snapshot_has_the_live_numbers_and_is_held() {
 fn mounted_snapshot_stays_private_and_within_the_subdirectory() {
     let Some(site) = site() else { return };
     site.sh("mkdir snap; ln -s dir one/home; $O snapshot create one link; rm one/home
-        mv one/dir one/home; $O snapshot create one s --private; $O enable snapshot-holds one");
+        mv one/dir one/home; $O snapshot create one s --private");
     let (home, _) = site.volume.mount_with("home", "subdir=home");
     site.fails("$O snapshot mount home link snap", "/home cannot be opened");
     site.sh("$O snapshot delete one link; $O snapshot mount home s snap; cmp good snap/a");

@@ -1,8 +1,7 @@
 //! Locks of single inodes in the randomized scenarios.
 
-use outrider_core::format::features::{INCOMPAT_DECLARATIONS, INCOMPAT_INODE_LOCKS};
 use outrider_core::lock::LockName;
-use outrider_tests::scenario::{coherence, features, mount};
+use outrider_tests::scenario::{coherence, mount};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::time::MINUTE;
 use outrider_tests::sim::world::World;
@@ -23,8 +22,6 @@ fn reaches_narrowing(mut world: World) -> bool {
 #[test]
 fn random_scenarios_give_files_their_own_locks() {
     assert!((0..4).map(mount::without_faults).any(reaches_narrowing));
-    // The threads of these seeds use the pages of one file.
-    let needed = INCOMPAT_INODE_LOCKS | INCOMPAT_DECLARATIONS;
-    let seed = (3..).step_by(4).find(|seed| features::draw(*seed) & needed == needed);
-    assert!(reaches_narrowing((coherence::SCENARIO.world)(seed.expect("the seeds do not end"))));
+    // The threads of this seed use the pages of one file.
+    assert!(reaches_narrowing((coherence::SCENARIO.world)(3)));
 }

@@ -56,8 +56,8 @@ impl Lease {
                 (_, None) => lease.routes_ignored += 1,
             }
         }
-        // RFC 3442 ignores the routers beside routes. But version 0.3 knew only the routers, and a
-        // server must stay reachable after its upgrade.
+        // RFC 3442 ignores the routers beside routes. But real networks offer routes that lack a
+        // default one, and a server must stay reachable in those.
         let mut routers = option(ROUTERS);
         let mut routers = core::iter::from_fn(|| take(&mut routers, 4).map(Ipv4Addr::from_octets));
         lease.gateway = lease.gateway.or_else(|| routers.find(is_host));

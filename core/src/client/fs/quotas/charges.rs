@@ -110,9 +110,4 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.accounts.record(figure, change, edits);
         }
     }
-
-    /// Whether the inode's count of unwritten blocks is maintained.
-    pub(in crate::client::fs) fn counts_unwritten(&self, inode: &Inode) -> bool {
-        self.fs.acls || inode.counted || self.fs.accounts.is_enabled()
-    }
 }

@@ -7,6 +7,7 @@
 //! * Only growth into a further block can be refused.
 
 use super::accounts::Resource;
+use crate::client::fs::tags::is_tagged;
 use crate::client::fs::xattrs::TRUSTED;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
@@ -36,7 +37,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         name: XattrName<'_>,
         parts: [u8; 2],
     ) -> Result<(), Stop> {
-        if self.is_tagged(name) || name.bytes().starts_with(TRUSTED) {
+        if is_tagged(name) || name.bytes().starts_with(TRUSTED) {
             return Ok(());
         }
         self.charge_metadata(inode, parts.map(u32::from))

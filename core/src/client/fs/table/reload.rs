@@ -22,7 +22,6 @@ impl Fs<'_> {
             retained: _,
             // These start again in the new mount.
             secret: _,
-            acls: _,
             evidence: _,
             last_transfers: _,
             redirects: _,

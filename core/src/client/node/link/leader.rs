@@ -86,6 +86,8 @@ pub(crate) struct LeaderLink<'m> {
     greeted_at: Instant,
     /// The error with which the last authenticated server refused the client.
     admission_error: Option<ErrorCode>,
+    /// The last server that answered lacks a part of the protocol.
+    is_too_old: bool,
     /// Connections to be closed.
     closes: heapless::Deque<StreamId, 4>,
     /// The link is shut down.
@@ -134,6 +136,7 @@ impl<'m> LeaderLink<'m> {
             dial_at: Instant(0),
             greeted_at: Instant(0),
             admission_error: None,
+            is_too_old: false,
             closes: heapless::Deque::new(),
             is_ended: false,
         }))
@@ -154,9 +157,15 @@ impl<'m> LeaderLink<'m> {
         self.admission_error
     }
 
+    /// Whether the last server that answered lacks a part of the protocol.
+    pub(crate) fn is_too_old(&self) -> bool {
+        self.is_too_old
+    }
+
     /// Handles admission by a leader: stops the search.
     pub(crate) fn on_admitted(&mut self) {
         self.admission_error = None;
+        self.is_too_old = false;
         if self.session.is_up() {
             self.watcher.stop_polling();
         }
@@ -276,6 +285,9 @@ impl<'m> LeaderLink<'m> {
         let (stream, end) = self.session.poll_close()?;
         if let End::Refused { error, proven: true } = end {
             self.admission_error = Some(error);
+        }
+        if matches!(end, End::Refused { .. } | End::Refusing(_)) {
+            self.is_too_old = end.is_server_too_old();
         }
         // The volume has come to require encryption since the mount last saw its settings.
         let must_encrypt = end == End::Refused { error: ErrorCode::BadFeature, proven: true };

@@ -27,7 +27,7 @@ use crate::client::node::engine::Engine;
 use crate::client::node::refusal::Refusal;
 use crate::format::Seq;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::LoanRequest;
+use crate::format::wire::message::ClientRequest;
 use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
@@ -172,13 +172,8 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// Repeats the last loan request with `send`, once none is pending.
-    pub(crate) fn verify_loans(
-        &mut self,
-        now: Instant,
-        engine: &mut Engine<'_>,
-        send: impl FnOnce(LoanRequest<'_>, &mut Self) -> bool,
-    ) -> Next {
+    /// Repeats the last loan request, once none is pending.
+    pub(crate) fn verify_loans(&mut self, now: Instant, engine: &mut Engine<'_>) -> Next {
         if self.verification.loans != LoanCheck::Due || engine.loans.is_pending() {
             return Next::Idle;
         }
@@ -187,7 +182,7 @@ impl Link<'_> {
             self.extend_lease(now, engine);
             return Next::Again;
         };
-        if send(request, self) {
+        if self.send(&ClientRequest::Loan(request)) {
             self.verification.loans = LoanCheck::Sent;
         }
         Next::Idle

@@ -19,7 +19,7 @@ use crate::file_locks::client::{CallId, Outcome, Tables};
 use crate::file_locks::{FileLock, Message};
 use crate::format::ClientId;
 use crate::format::wire::Kind;
-use crate::format::wire::greeting::{FEATURE_FILE_LOCKS, FEATURE_LARGE_LOCK_TABLES};
+use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::format::wire::message::{ClientRequest, FILE_LOCKS_MAX, FileLockList, FileLockRecord};
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -63,11 +63,8 @@ pub(crate) fn poll_answer(
 
 /// Starts file lock recovery with a new leader.
 pub(crate) fn on_new_leader(engine: &mut Engine<'_>, link: &Link<'_>) {
-    let tables = match link.has_features(FEATURE_FILE_LOCKS) {
-        false => Tables::None,
-        true if link.has_features(FEATURE_LARGE_LOCK_TABLES) => Tables::Large,
-        true => Tables::Small,
-    };
+    let is_large = link.has_features(FEATURE_LARGE_LOCK_TABLES);
+    let tables = if is_large { Tables::Large } else { Tables::Small };
     engine.file_locks.handle_leader(tables);
 }
 

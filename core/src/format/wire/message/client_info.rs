@@ -1,10 +1,6 @@
 //! Client information for status reports: host name, mount point, wall clock and program version.
 //!
 //! It is only displayed; no decision depends on it.
-//!
-//! Version 0.1 rejects non-zero reserved bytes in every record, but it ignores and forwards the
-//! bytes after a string's NUL. The [`Program`] is therefore stored at the end of
-//! [`ClientInfo::at`].
 
 use super::super::{Malformed, exact};
 use super::content::{Bytes, Content, Emitter, Structure};
@@ -27,10 +23,10 @@ record! {
         clock_ms: U64,
         /// The host name.
         host: [u8; 64],
-        /// The mount point. If the path is too long, its tail is kept. From version 0.2 on, the
-        /// path has at most 164 bytes, byte 164 is zero, and the sender's [`Program`] follows: its
-        /// major, minor and patch version in bytes 165 to 167, and the incompatible volume features
-        /// that it supports in bytes 168 to 175.
+        /// The mount point. If the path is too long, its tail is kept. The path has at most 164
+        /// bytes, byte 164 is zero, and the sender's [`Program`] follows: its major, minor and
+        /// patch version in bytes 165 to 167, and the incompatible volume features that it supports
+        /// in bytes 168 to 175.
         at: [u8; 176],
     }
 }
@@ -85,8 +81,7 @@ impl ClientInfo {
         info
     }
 
-    /// The sender's program. Returns [`None`] for version 0.1, which fills these bytes with the
-    /// path or with zeros.
+    /// The sender's program. Returns [`None`] if the record has none.
     #[must_use]
     pub fn program(&self) -> Option<Program> {
         let (&[nul, major, minor, patch], incompat) =
@@ -196,7 +191,6 @@ mod tests {
             let path = &[b'p'; 200][..len];
             let info = ClientInfo::parse(ClientInfo::new(b"web1", path, 1).as_bytes()).unwrap();
             assert_eq!(info.program(), Some(Program::CURRENT), "{len}");
-            // Version 0.1 reads the path in the same way: up to the first NUL.
             assert_eq!(info.at(), &path[..len.min(164)]);
         }
     }

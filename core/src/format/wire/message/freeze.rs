@@ -75,8 +75,6 @@ pub enum FreezeResult {
     AlreadyFrozen = 1,
     /// This leader knows no such freeze.
     NotFrozen = 2,
-    /// These clients do not support freezing.
-    Unsupported = 3,
     /// These clients are silent.
     Silent = 4,
     /// These clients are evicted and not fenced.
@@ -90,11 +88,10 @@ pub enum FreezeResult {
 }
 
 impl FreezeResult {
-    const ALL: [FreezeResult; 9] = [
+    const ALL: [FreezeResult; 8] = [
         FreezeResult::Done,
         FreezeResult::AlreadyFrozen,
         FreezeResult::NotFrozen,
-        FreezeResult::Unsupported,
         FreezeResult::Silent,
         FreezeResult::Evicted,
         FreezeResult::Expired,

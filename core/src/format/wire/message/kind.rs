@@ -34,7 +34,6 @@ pub(super) struct Properties {
     pub(super) is_for_admin: bool,
     pub(super) is_last: bool,
     pub(super) needs_mounted: bool,
-    pub(super) feature: u64,
     pub(super) volume_features: u64,
 }
 
@@ -45,7 +44,6 @@ pub(super) const ONE: Properties = Properties {
     is_for_admin: false,
     is_last: false,
     needs_mounted: false,
-    feature: 0,
     volume_features: 0,
 };
 
@@ -66,12 +64,6 @@ impl Properties {
     /// The leader refuses the request unless its sender is mounted.
     pub(super) const fn mounted(self) -> Properties {
         Properties { needs_mounted: true, ..self }
-    }
-
-    /// Only a peer that has greeted with this feature knows the request. A mount's link sends it to
-    /// no other; the server and the commands first ask whether the peer knows the kind.
-    pub(super) const fn requires(self, feature: u64) -> Properties {
-        Properties { feature, ..self }
     }
 
     /// The leader refuses the request unless the volume has one of these features.

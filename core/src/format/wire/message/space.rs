@@ -111,13 +111,10 @@ record! {
         run_ids: U32,
         /// Number of extents returned.
         returned: U16,
-        /// Blocks requested for a journal, only together with something else; 0 on volumes without
-        /// that feature.
+        /// Blocks requested for a journal, only together with something else.
         journal_blocks: U16,
         /// A [`LoanPurpose`]: 1 prefetch, 2 growth, 3 writes into preallocated extents and the
-        /// archiver's attributes, 4 deletes, 5 overwrites of shared data. 0 without
-        /// `FEATURE_LOAN_PURPOSE`, and 2 for 5 without `FEATURE_OVERWRITES`, also in a request that
-        /// is resent to another server.
+        /// archiver's attributes, 4 deletes, 5 overwrites of shared data, 0 any change.
         purpose: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -519,7 +516,7 @@ impl TransactionDone {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum LoanPurpose {
-    /// The only value without `FEATURE_LOAN_PURPOSE`: the blocks for runs may serve any change.
+    /// The blocks for runs may serve any change.
     #[default]
     Unstated = 0,
     /// As [`Grow`](Self::Grow), but no request waits for the loan.
@@ -539,19 +536,6 @@ impl LoanPurpose {
         use LoanPurpose::{Convert, Delete, Grow, Overwrite, Prefetch, Unstated};
         let all = [Unstated, Prefetch, Grow, Convert, Delete, Overwrite];
         all.get(usize::from(byte)).copied().ok_or(Malformed::Value)
-    }
-
-    /// Removes the purpose from an encoded loan request, for a server without the feature.
-    pub fn clear(request: &mut [u8]) {
-        request[core::mem::offset_of!(LoanRequestRecord, purpose)] = LoanPurpose::Unstated as u8;
-    }
-
-    /// Makes an encoded request for overwrites one for growth, for a server without that reserve.
-    pub fn clear_overwrite(request: &mut [u8]) {
-        let purpose = &mut request[core::mem::offset_of!(LoanRequestRecord, purpose)];
-        if *purpose == LoanPurpose::Overwrite as u8 {
-            *purpose = LoanPurpose::Grow as u8;
-        }
     }
 }
 

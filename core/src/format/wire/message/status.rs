@@ -41,7 +41,7 @@ record! {
         lock_waiters: U32,
         /// Blocks quarantined until no evicted client can write to them.
         blocks_quarantined: U64,
-        /// Waiters for offline data; 0 on a volume without `INCOMPAT_ARCHIVE`.
+        /// Waiters for offline data.
         data_waiters: U32,
         /// The longest wait among them, in milliseconds.
         data_wait_ms: U32,

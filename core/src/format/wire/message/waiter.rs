@@ -1,8 +1,5 @@
 //! Payloads about the requests that wait for offline data.
 //!
-//! These messages are sent only on a volume with the feature `archive`. Only `WatchWaiters` and the
-//! flag `STAGED` also need `FEATURE_WATCH`.
-//!
 //! The leader answers `WatchWaiters` at the first of these events since its last such answer:
 //!
 //! * The table has gained a waiter since the client's `ListWaiters`. Each listing allows one such
@@ -118,7 +115,7 @@ impl WaiterRecord {
     /// In `flags`, in a client's report: no such request waits any more.
     pub const ENDED: u8 = 1;
     /// In `flags`, in a client's report: the record is no waiter. The client has brought blocks of
-    /// this file online. Requires `FEATURE_WATCH`.
+    /// this file online.
     pub const STAGED: u8 = 2;
 
     /// Its key, if the record is valid.

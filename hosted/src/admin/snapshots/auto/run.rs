@@ -311,7 +311,7 @@ impl<'a> Run<'a> {
         let volume = self.snapshots.volume()?;
         let costs = Costs::new(&volume.super_block, &self.all);
         let floors = Floors::of(&volume.super_block);
-        let overwrites = if self.snapshots.has_new_leader()? { floors.overwrites() } else { 0 };
+        let overwrites = floors.overwrites();
         let common_hour = self.snapshots.median_time_s()? / HOUR_S;
 
         // Failing calls count only if little is free, or long extents are missing.

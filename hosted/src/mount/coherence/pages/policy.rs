@@ -66,5 +66,5 @@ fn suits(open: &Tracked, file: &FileState) -> bool {
     // The mount cannot list the threads of another pid namespace.
     let is_observable = open.thread != 0;
     let is_at_rest = file.is_as_last_read || file.mtime.sec.abs_diff(open.time.sec) > REST_SECONDS;
-    is_at_rest && is_observable && !open.is_direct && !file.lacks_own_lock
+    is_at_rest && is_observable && !open.is_direct
 }

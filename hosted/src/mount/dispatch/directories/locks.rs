@@ -81,7 +81,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 Record::Opener { handle, dir, thread, group, is_refused } => {
                     directories.insert(handle, (dir, Sender { thread, group }, is_refused));
                 }
-                // The state that version 0.6 saves has no openers.
+                // The state that the release before saves has no openers.
                 Record::OpenFile { handle, file } if Usage::of(handle) == Usage::List => {
                     directories.entry(handle).or_insert((file.ino, Sender::default(), false));
                 }

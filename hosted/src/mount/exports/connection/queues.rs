@@ -13,15 +13,6 @@ use std::ops::Deref;
 /// The queues in a group: the square root of the most that a connection has.
 const GROUP: usize = 16;
 
-/// How the queues are saved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Layout {
-    /// As one list, which version 0.4 reads too.
-    Whole,
-    /// In groups, if there are several.
-    Grouped,
-}
-
 /// The setups, by their indices.
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Saved")]
@@ -55,8 +46,8 @@ impl Queues {
     }
 
     /// Prepares to be serialized.
-    pub(super) fn store(&mut self, layout: Layout) -> io::Result<()> {
-        if layout == Layout::Whole || self.all.len() <= GROUP {
+    pub(super) fn store(&mut self) -> io::Result<()> {
+        if self.all.len() <= GROUP {
             self.groups = Vec::new();
             self.stored.clear();
             return Ok(());
@@ -110,7 +101,7 @@ impl Serialize for Queues {
 
 #[cfg(test)]
 mod tests {
-    use super::{Bundle, Group, Layout, Queues};
+    use super::{Bundle, Group, Queues};
     use crate::sys::bundle::Fd;
 
     #[test]
@@ -122,14 +113,11 @@ mod tests {
             let queue = queues.change(index);
             (queue.size, queue.kick) = (index as u16, Some(Fd::with_contents(&[]).unwrap()));
             assert_eq!(queues.stored.len(), unchanged);
-            queues.store(Layout::Grouped).unwrap();
+            queues.store().unwrap();
             let bundle = Bundle::of(&Group { queues: &queues }).unwrap();
             let mut successor = bundle.parse::<Group<Queues>>().unwrap().queues;
             successor.load().unwrap();
             assert_eq!(summary(&successor), summary(&queues));
         }
-        queues.store(Layout::Whole).unwrap();
-        let released: Group = Bundle::of(&Group { queues: &queues }).unwrap().parse().unwrap();
-        assert_eq!(released.queues.len(), 256);
     }
 }

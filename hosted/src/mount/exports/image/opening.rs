@@ -112,17 +112,12 @@ impl Image {
         Ok((handle, attr.size))
     }
 
-    /// Whether the file is kept for a guest that has yet to connect again.
-    pub(in super::super) fn expects_guest(&self) -> bool {
-        self.owner().is_some_and(|owner| owner.claim().is_expected())
-    }
-
     /// Changes to the file that is now at the path, once all is done for the last guest. No peer
     /// may be connected. Returns whether it has.
     pub(in super::super) fn follow_path(&mut self) -> bool {
         let Some(Ok(ino)) = self.lookups.settled() else { return false };
         let is_busy = self.is_calling() || self.owner().is_some_and(Ownership::is_leaving);
-        if ino == self.ino || is_busy || self.expects_guest() {
+        if ino == self.ino || is_busy {
             return false;
         }
 
@@ -177,11 +172,10 @@ impl Image {
         if self.loss.is_some() {
             self.release();
         } else if self.is_handle_lost(*handle) {
-            let reopens = may_reopen && !(writes && claim.is_expected());
             self.ledger.set_unsynced(is_unsynced);
             locked(&self.export.control).state = State::Blocked;
             self.release();
-            if !reopens || self.open(self.caller(), claim).is_err() {
+            if !may_reopen || self.open(self.caller(), claim).is_err() {
                 self.export.warn(
                     "all requests fail after the eviction, and unflushed writes are lost; stop the \
                      guest, and then add the export again",
@@ -219,8 +213,7 @@ impl Image {
 
     /// Ends the lock of the path, which a guest keeps even if its file is lost.
     pub(in super::super) fn unlock_path(&self) {
-        let own = self.export.spec.id();
-        unlock_paths(&self.requests, |export_id| export_id == own);
+        unlock_paths(&self.requests, self.export.spec.id());
     }
 
     /// Closes the file, which ends its locks.

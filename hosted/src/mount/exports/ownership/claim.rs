@@ -9,14 +9,9 @@ use super::mark::nanoseconds;
 use outrider_core::client::op::Attr;
 use outrider_core::format::Ino;
 use outrider_core::mutant;
-use outrider_hal::Instant;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::time::Duration;
-
-/// How long a guest has to connect again after a reload that has closed its connection.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the guest's queues show of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -79,18 +74,13 @@ pub struct Claim {
     pub(super) guest: Guest,
     /// Its queues did not start at 0, so it has used the image through another connection.
     pub(super) has_history: bool,
-    #[serde(default)]
     pub(super) is_connected: bool,
     /// It has connected, and the locks of other exports are still to be tested.
-    #[serde(default)]
     pub(super) must_probe: bool,
     /// It, or a guest that it cannot be told from, has got another file for the image's path.
-    #[serde(default)]
     pub(super) may_have_had_other: bool,
     /// The connection has ended. The fields above are then about the next one.
     pub(super) has_left: bool,
-    /// When it connected, the owner was of version 0.3, which leaves an earlier mark as it is.
-    pub(super) ignores_mark: bool,
     /// It owns the image, or did when the locks were lost.
     pub(super) is_owner: bool,
     /// The generation that it found when it last got the image, and its own.
@@ -102,23 +92,11 @@ pub struct Claim {
     /// A sync has failed, and no flush of the guest has reported that.
     pub(super) has_sync_error: bool,
     pub(super) refusal: Option<Refusal>,
-    /// The time until which a guest from before a reload is expected.
-    pub(super) expected_until: Option<u64>,
     /// The path whose lock the export may hold, and the byte.
     pub(super) path_lock: Option<[u64; 2]>,
 }
 
 impl Claim {
-    /// The claim after a reload of version 0.3, which closes the connection and keeps the lock.
-    #[must_use]
-    pub fn of_closed_connection(now: Instant, is_refused: bool) -> Claim {
-        Claim {
-            refusal: is_refused.then_some(Refusal::Locked),
-            expected_until: Some(now.plus(RECONNECT_TIMEOUT).0),
-            ..Claim::default()
-        }
-    }
-
     /// The claim after a crash or an eviction has ended its locks. The image's times were at most
     /// `mtime_max` then. `was_unsynced` means that acknowledged writes may be lost.
     #[must_use]
@@ -151,12 +129,6 @@ impl Claim {
         }
     }
 
-    /// The path whose lock the export may hold.
-    #[must_use]
-    pub fn path_id(&self) -> Option<u64> {
-        self.path_lock.map(|[id, _]| id)
-    }
-
     /// The connected peer, and the file whose contents its guest remembers: the image `ino`, or 0
     /// if that may be another. Such a guest is refused wherever it goes next.
     #[must_use]
@@ -165,9 +137,7 @@ impl Claim {
         let may_have_history = self.guest == Guest::New || self.has_history;
         let is_foreign = self.may_have_had_other && may_have_history && !has_owned;
 
-        // Version 0.4 does not record the connection.
-        let is_there = self.is_connected || self.guest != Guest::New;
-        is_there.then_some((self.peer, if is_foreign { Ino(0) } else { ino }))
+        self.is_connected.then_some((self.peer, if is_foreign { Ino(0) } else { ino }))
     }
 
     /// Whether the image's times show a writer while the guest was without the locks.
@@ -180,15 +150,9 @@ impl Claim {
         is_foreign(attr.mtime) || (!has_lower_bound && is_foreign(attr.ctime))
     }
 
-    /// Whether a guest from before a reload of version 0.3 has yet to get the image back.
-    #[must_use]
-    pub fn is_expected(&self) -> bool {
-        self.expected_until.is_some()
-    }
-
     /// Whether the guest remembers contents from a connection that this export does not know.
     pub(super) fn is_arriving(&self) -> bool {
-        self.has_history && !self.has_owned() && !self.is_expected()
+        self.has_history && !self.has_owned()
     }
 
     /// Whether the guest has ever had the image.

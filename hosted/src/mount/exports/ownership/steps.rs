@@ -73,8 +73,6 @@ pub(super) enum Step {
     Lock(u64),
     /// Requires that no other has locked this byte.
     Test(u64),
-    /// Looks for an owner of version 0.3, which locks the first of two such bytes alone.
-    Probe(u64),
     Unlock(u64, u64),
     /// Tells other hosts which file a guest has got for a path, by a shared lock. It has the
     /// path's id, and the file's inode number as the byte.
@@ -130,12 +128,10 @@ impl OpenImage {
         let plain = |op| Call::Op(op, Vec::new());
 
         match step {
-            Step::Announce(HANDS_OVER) | Step::Probe(_) if !is_writable => None,
+            Step::Announce(HANDS_OVER) if !is_writable => None,
             Step::Announce(byte) => lock(LockCommand::Try, Kind::Shared, byte, byte),
             Step::Lock(byte) => lock(LockCommand::Try, kind, byte, byte),
-            Step::Test(byte) | Step::Probe(byte) => {
-                lock(LockCommand::Test, Kind::Exclusive, byte, byte)
-            }
+            Step::Test(byte) => lock(LockCommand::Test, Kind::Exclusive, byte, byte),
             Step::Unlock(first, last) => lock(LockCommand::Unlock, kind, first, last),
             Step::LockPath([id, at]) => lock_path(LockCommand::Try, Kind::Shared, id, at, at),
             Step::UnlockPath(id) => lock_path(LockCommand::Unlock, Kind::Shared, id, 0, u64::MAX),

@@ -31,7 +31,7 @@ impl Worker {
         }
 
         let mut found = Ok(self.image.ino());
-        if self.peer.is_none() && !self.image.expects_guest() {
+        if self.peer.is_none() {
             if !self.is_resolving {
                 return self.resolve_for_caller();
             }

@@ -5,7 +5,7 @@
 //! `docs/internals/mount/disks.md`.
 
 use super::super::State;
-use super::super::connection::{Layout, SavedConnection, Setup};
+use super::super::connection::{SavedConnection, Setup};
 use super::super::ownership::{Claim, Ownership};
 use super::super::peer::thread_start;
 use super::Worker;
@@ -28,8 +28,6 @@ pub(in super::super) enum Origin {
     Added(Box<Caller>, Sender<Result<(), String>>),
     /// A reload has kept the connection, and the file unless that is lost.
     Reloaded(Option<Handle>),
-    /// A reload of version 0.3 has kept only the file, and whether its guest was refused.
-    Upgraded { opened: Option<(Handle, u64)>, is_refused: bool },
     /// The previous process has crashed.
     Crashed,
 }
@@ -68,28 +66,23 @@ impl Worker {
         }
 
         self.saved_claim = claim.cloned();
-        self.store(Layout::Grouped);
-    }
-
-    /// Saves the state in the layout that all releases read.
-    pub(super) fn save_for_reload(&mut self) {
-        self.store(Layout::Whole);
+        self.store();
     }
 
     /// Replaces the saved state. If that fails, the ledger says that it is outdated.
-    fn store(&mut self, layout: Layout) {
-        let stored = self.try_store(layout);
+    pub(super) fn store(&mut self) {
+        let stored = self.try_store();
         if let Err(error) = &stored {
             self.image.export.warn(&format!("its guest would not outlast a crash: {error}"));
         }
         self.image.ledger.set_outdated(stored.is_err());
     }
 
-    fn try_store(&mut self, layout: Layout) -> io::Result<()> {
+    fn try_store(&mut self) -> io::Result<()> {
         let saved = Saved {
             size: self.image.disk().size,
             claim: self.saved_claim.clone(),
-            connection: self.peer.as_mut().map(|peer| peer.connection.save(layout)).transpose()?,
+            connection: self.peer.as_mut().map(|peer| peer.connection.save()).transpose()?,
             transfers: self.in_flight.probe().map(Fd::copy).transpose()?,
         };
         self.image.export.store.state.replace(&Bundle::of(&saved)?)
@@ -105,14 +98,6 @@ impl Worker {
                 // The receiver waits for it.
                 let _ = adder.send(opened.clone());
                 return opened.is_ok();
-            }
-            Origin::Upgraded { opened, is_refused } => {
-                let claim = Claim::of_closed_connection(BootClock.now(), is_refused);
-                let (handle, size) = opened.unzip();
-                self.image.inherit(handle.zip(Some(claim)), size.unwrap_or(0));
-                // That version has not tracked its writes.
-                self.inherit_risk(!self.image.export.spec.is_read_only);
-                Ok(())
             }
             Origin::Reloaded(handle) => {
                 // Whatever fails below, the file must be closed in the end.
@@ -143,11 +128,6 @@ impl Worker {
     fn continue_after_reload(&mut self, handle: Option<Handle>) -> io::Result<()> {
         let Saved { size, claim, connection, .. } =
             self.image.export.store.state.read()?.parse()?;
-
-        // Version 0.4 keeps the lock of a path, but drops it from the claim.
-        if claim.as_ref().is_some_and(|claim| claim.path_id().is_none()) {
-            self.image.unlock_path();
-        }
 
         self.image.inherit(handle.zip(claim), size);
         self.inherit_risk(self.image.ledger.is_unsynced());

@@ -326,7 +326,6 @@ impl Host {
             mtime: Time::default(),
             access: (self.file_mode.get(), 0, 0),
             keeps_pages: false,
-            lacks_own_lock: false,
             is_as_last_read: false,
         };
         let mut ttl = ReplyTtl {
