@@ -57,7 +57,7 @@ mod watchdog;
 use crate::admin::check::OPERATIONAL_ERROR;
 use crate::admin::connection::{device_of_directory, diagnose_mount};
 use crate::failure::Failure;
-use crate::volume::reservation::{unless_reserved, while_registered};
+use crate::volume::device::reservation::{unless_reserved, while_registered};
 use clap::{ArgMatches, Parser, Subcommand};
 use outrider_core::format::features::FEATURES;
 use outrider_hosted::sys::waiting::Waiting;
@@ -258,10 +258,11 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
     let is_fsck =
         matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
-        *device = crate::volume::tag::resolve(device).map_err(|failure| match is_fsck {
-            true => Failure { status: OPERATIONAL_ERROR, ..failure },
-            false => failure,
-        })?;
+        *device =
+            crate::volume::find::by_label::resolve(device).map_err(|failure| match is_fsck {
+                true => Failure { status: OPERATIONAL_ERROR, ..failure },
+                false => failure,
+            })?;
         if only_reads && let Some(mounted) = device_of_directory(device) {
             *device = mounted;
         }

@@ -11,9 +11,9 @@ use super::bad_blocks::{send_report, with_leader};
 use super::checksums::{Files, Found};
 use super::pin::RootPin;
 use crate::failure::Failure;
-use crate::volume::heirs::{self, Heir};
-use crate::volume::lookups::Lookups;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::files_with_bad_blocks::{self, Heir};
+use crate::volume::metadata::lookups::Lookups;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::checksums::ChecksumAction;
 use outrider_api::{BLOCK_BYTES, Error, Extent, ExtentKind, Ino};
 use outrider_core::format::BlockNo;
@@ -170,7 +170,7 @@ impl BadData {
         if snapshots.iter().any(|snapshot| snapshot.state == SnapshotState::Creating) {
             return Err(Failure::new("a snapshot is being created; try again later"));
         }
-        heirs::search(&lookups, &root, entries)
+        files_with_bad_blocks::search(&lookups, &root, entries)
     }
 
     /// Replaces entries with those for their heirs.

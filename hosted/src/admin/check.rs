@@ -14,8 +14,8 @@ use crate::admin::pin::RootPin;
 use crate::admin::throttle::Throttled;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, carved, drive};
-use crate::volume::journals::{self, Journal, Loss};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::journals::{self, Journal, Loss};
+use crate::volume::metadata::reader::Volume;
 use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem, Room};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
@@ -340,7 +340,7 @@ fn journal_finding(bad: &BadBlock) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::{Room, check_with_room};
-    use crate::volume::mkfs::{Config, create};
+    use crate::volume::offline::mkfs::{Config, create};
     use outrider_core::format::super_block::ClusterLimits;
     use outrider_hal::Endpoint;
     use std::net::{Ipv4Addr, SocketAddr};

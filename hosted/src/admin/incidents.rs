@@ -6,7 +6,7 @@ use super::bad_blocks::{send_report, with_leader};
 use super::connection::{AdminConnection, LEADER_TIMEOUT, VerifiedLeader};
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::health_block::{
     HealthState, KnownReplica, ReplicaProgress, StoredHealth,
 };

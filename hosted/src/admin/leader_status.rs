@@ -9,7 +9,7 @@ use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use crate::admin::snapshots::replicas::{HeldSpace, Replica};
 use crate::admin::{incidents, long_extents, snapshots};
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::ClientId;
 use outrider_core::format::health_block::StoredHealth;
 use outrider_core::format::snapshots::Snapshot;

@@ -3,7 +3,7 @@
 use crate::admin::connection::AdminConnection;
 use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::wire::message::{ClientRequest, LoanPurpose, ServerAnswer};
 use outrider_core::store::reserves::{Floors, LONG_BLOCKS, RUN_BLOCKS_MIN};
 

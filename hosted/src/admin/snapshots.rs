@@ -16,7 +16,7 @@ pub(crate) mod space;
 
 use super::connection::{AdminConnection, LEADER_TIMEOUT};
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::{
     InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState,

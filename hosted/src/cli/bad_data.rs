@@ -10,7 +10,7 @@ use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
 use crate::output::{self, heading, table};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use clap::{Args, Subcommand};
 use outrider_api::checksums::ChecksumAction;
 use outrider_api::{Ino, ROOT};

@@ -13,9 +13,9 @@ use crate::admin::check::{CLEAN, Checked, ERRORS, OPERATIONAL_ERROR, Remedy, che
 use crate::failure::{FSCK_USAGE, Failure};
 use crate::progress::Progress;
 use crate::volume::closed;
+use crate::volume::device::retried_reads::describe_unreadable;
 use crate::volume::device::{DeviceReader, Found};
-use crate::volume::reader::Volume;
-use crate::volume::rereads::describe_unreadable;
+use crate::volume::metadata::reader::Volume;
 use crate::{output, size};
 use clap::Args;
 use outrider_api::command;

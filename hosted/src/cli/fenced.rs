@@ -9,7 +9,7 @@
 use crate::admin::connection::{self, Target};
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::reader::{Volume, whole};
+use crate::volume::metadata::reader::{Volume, whole};
 use clap::Args;
 use outrider_core::format::ClientId;
 use outrider_core::format::records::{ClientKey, ClientPart, ClientRecord};

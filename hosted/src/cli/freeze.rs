@@ -19,7 +19,7 @@ use crate::admin::retries::{Retries, Setback};
 use crate::admin::served::{ANSWER_MARGIN, Served};
 use crate::failure::Failure;
 use crate::output;
-use crate::volume::page_cache;
+use crate::volume::device::page_cache;
 use crate::volume::random::random;
 use clap::Args;
 use outrider_api::command;

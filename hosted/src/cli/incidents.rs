@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::health::incidents::{files, hosts, is_open, kind_name, message, paths, value};
 use crate::health::names::Names;
 use crate::output::{self, heading, table};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};

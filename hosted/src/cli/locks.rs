@@ -6,7 +6,7 @@ use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, text};
 use crate::failure::Failure;
 use crate::output::{self, table};
-use crate::volume::paths::Paths;
+use crate::volume::metadata::paths::Paths;
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;

@@ -2,11 +2,11 @@
 
 use crate::failure::{Failure, USAGE};
 use crate::size::{self, NewSize};
-use crate::volume::address::GivenAddress;
 use crate::volume::exclusive::holders::device_number;
 use crate::volume::features::Choice;
-use crate::volume::mkfs::{Config, create};
-use crate::volume::slot_writer::record_names;
+use crate::volume::offline::mkfs::{Config, create};
+use crate::volume::servers::address::GivenAddress;
+use crate::volume::servers::slot_writer::record_names;
 use clap::{ArgAction, Args};
 use outrider_core::format::address::Address;
 use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};

@@ -10,9 +10,9 @@ use crate::daemon::server::check_slot;
 use crate::daemon::serverless;
 use crate::failure::Failure;
 use crate::volume::closed;
+use crate::volume::device::stateful_layers::{self, Newcomer};
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::check_writable;
-use crate::volume::layers::{self, Newcomer};
 use clap::Args;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::fuse;
@@ -186,7 +186,7 @@ fn check_safe(device: &Path, volume: &Super, options: &MountOptions) -> Result<(
         serverless::check_replica_owner(device)?;
     }
     if !options.serverless && !options.has_shared_layers {
-        layers::check_alone(device, volume, Newcomer::Mount)?;
+        stateful_layers::check_alone(device, volume, Newcomer::Mount)?;
     }
     if let Some(slot) = options.quorum_slot {
         check_slot(device, volume, slot)?;

@@ -3,7 +3,7 @@
 use super::log_options::LogOptions;
 use crate::daemon::server::{self, Config};
 use crate::failure::Failure;
-use crate::volume::address::GivenAddress;
+use crate::volume::servers::address::GivenAddress;
 use clap::Args;
 use outrider_api::metrics_http::parse_address;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};

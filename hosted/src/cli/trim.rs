@@ -3,7 +3,7 @@
 use crate::admin::connection::Target;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use crate::volume::replica::{self, Locked};
+use crate::volume::offline::replica::{self, Locked};
 use crate::{output, size};
 use clap::Args;
 use outrider_core::format::extent::Extent;

@@ -24,12 +24,12 @@ use super::metrics_exporter::MetricsExporter;
 use super::watchdog::{Watchdog, server_grace};
 use crate::daemon::incident_reporter;
 use crate::failure::Failure;
-use crate::volume::address::GivenAddress;
+use crate::volume::device::reservation::start_keeper;
+use crate::volume::device::stateful_layers::{self, Newcomer};
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::{check_writable, hold};
 use crate::volume::exclusive::holders::device_number;
-use crate::volume::layers::{self, Newcomer};
-use crate::volume::reservation::start_keeper;
+use crate::volume::servers::address::GivenAddress;
 pub(crate) use address::check_slot;
 use driver::ServerDriver;
 use event_log::EventLog;
@@ -126,7 +126,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     // A mount has made this check for its own server.
     if !config.has_shared_layers && !config.embedded {
         let newcomer = Newcomer::Server { slot, is_predecessor_fenced: config.fenced.is_some() };
-        layers::check_alone(device, &volume, newcomer)?;
+        stateful_layers::check_alone(device, &volume, newcomer)?;
     }
     let metrics = config.metrics.map(MetricsExporter::listen).transpose()?;
     let _exclusive = hold(device, &volume)?;

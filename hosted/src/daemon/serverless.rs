@@ -10,9 +10,9 @@
 
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::journals::{self, Journal};
-use crate::volume::reader::Volume;
-use crate::volume::replica::{explain, find_unless_volume, other_owner};
+use crate::volume::metadata::journals::{self, Journal};
+use crate::volume::metadata::reader::Volume;
+use crate::volume::offline::replica::{explain, find_unless_volume, other_owner};
 use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;

@@ -10,8 +10,8 @@
 //!   finds none never looks again.
 
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
-use crate::volume::replica::find_unless_volume;
+use crate::volume::metadata::reader::Volume;
+use crate::volume::offline::replica::find_unless_volume;
 use outrider_api::command;
 use outrider_core::format::bad_data::{BadRange, BadRanges};
 use outrider_hosted::sys::log;

@@ -10,7 +10,7 @@ use crate::admin::age::Age;
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::device::corruption_name;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_core::error::Corruption;

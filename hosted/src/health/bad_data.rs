@@ -12,9 +12,9 @@
 
 use crate::admin::bad_data;
 use crate::failure::Failure;
-use crate::volume::heirs::{self, Heir};
-use crate::volume::paths::Paths;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::files_with_bad_blocks::{self, Heir};
+use crate::volume::metadata::paths::Paths;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::plural::plural;
 use outrider_core::format::Ino;
 use outrider_core::format::admin_block::AdminState;
@@ -110,7 +110,7 @@ impl BadFiles {
             places.add(&mut files, range, false);
         }
 
-        let heirs = heirs::search_briefly(device, &lost);
+        let heirs = files_with_bad_blocks::search_briefly(device, &lost);
         // The search has a time of its own, which the names must not lose.
         places.paths = Paths::new(device);
         if let Some(heirs) = &heirs {

@@ -9,7 +9,7 @@ use crate::admin::incidents;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::long_extents::Shortage;
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::health_block::StoredHealth;
 use std::path::{Path, PathBuf};
 

@@ -13,7 +13,7 @@
 use super::names::{Names, duration, plain};
 use super::observations::Observations;
 use crate::admin::age::Age;
-use crate::volume::paths::Paths;
+use crate::volume::metadata::paths::Paths;
 use outrider_api::command;
 use outrider_api::plural::plural;
 use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};

@@ -4,8 +4,8 @@
 
 use super::names::duration;
 use crate::failure::Failure;
-use crate::volume::declarations::{self, Declarations};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::declarations::{self, Declarations};
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::wire::message::ClientStatusRecord;
 use serde_json::{Value, json};
 use std::time::Duration;

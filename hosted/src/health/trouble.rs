@@ -8,7 +8,7 @@ use super::names::{Names, duration, plain};
 use super::observations::Observations;
 use super::space::held;
 use crate::admin::leader_status::LeaderStatus;
-use crate::volume::paths::{Paths, describe};
+use crate::volume::metadata::paths::{Paths, describe};
 use outrider_core::format::Ino;
 use outrider_core::format::wire::message::TroubleRecord;
 use outrider_core::lock::{LockName, Scope};

@@ -4,7 +4,7 @@
 
 use crate::admin::activity;
 use crate::admin::connection::VerifiedLeader;
-use crate::volume::paths::{Paths, describe};
+use crate::volume::metadata::paths::{Paths, describe};
 use outrider_core::format::Ino;
 use outrider_core::format::key::{Key, KeyBytes};
 use outrider_core::format::super_block::Super;

@@ -7,15 +7,25 @@
 //! * A command that only reads uses the spare super block if the primary is bad, and says so once.
 //!   A command that writes needs the primary, unless it is `repair`.
 //! * No message suggests a destructive step while a volume could exist. Only the
-//!   [search](super::search) rules that out.
+//!   [search](crate::volume::find::whole_device) rules that out.
 //! * A reader [with retries](DeviceReader::open_with_retries) can wait for an outage. Daemons, and
 //!   commands that probe devices or show a status, use one without.
 //! * A caller that passes over a failed read must end with [`DeviceReader::unless_failing`] or, if
 //!   it writes, with [`DeviceReader::check_all_read`].
 
-use super::rereads::{Rereads, UNREADABLE_REMEDY, describe_unreadable, failing};
-use super::{signature, spare};
+pub(crate) mod direct;
+pub(crate) mod page_cache;
+pub(crate) mod reservation;
+pub(crate) mod retried_reads;
+pub(crate) mod stateful_layers;
+pub(crate) mod unreadable_blocks;
+
 use crate::failure::Failure;
+use crate::volume::device::retried_reads::{
+    Rereads, UNREADABLE_REMEDY, describe_unreadable, failing,
+};
+use crate::volume::find::existing_data;
+use crate::volume::find::spare_super_block;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::error::Corruption;
 use outrider_core::format::features::INCOMPAT_REPLICA;
@@ -452,8 +462,8 @@ impl DeviceReader {
         self.remains().has_fixed_blocks
     }
 
-    fn remains(&self) -> spare::Remains {
-        spare::find(&|blkno| self.read(blkno).ok(), self.end())
+    fn remains(&self) -> spare_super_block::Remains {
+        spare_super_block::find(&|blkno| self.read(blkno).ok(), self.end())
     }
 
     /// Records where a search has found the volume to end, for all readers of this path.
@@ -470,18 +480,18 @@ impl DeviceReader {
     /// What the signatures in the readable blocks of the device describe.
     pub(super) fn signature(&self) -> Result<Option<&'static str>, Failure> {
         let Some(last) = self.blocks.checked_sub(1) else { return Ok(None) };
-        let count = self.blocks.min((signature::START_BYTES / BLOCK_BYTES) as u64);
+        let count = self.blocks.min((existing_data::START_BYTES / BLOCK_BYTES) as u64);
         let (mut start, mut end) = (vec![Block::ZERO; count as usize], vec![Block::ZERO]);
         self.read_or_zero(BlockNo(0), &mut start)?;
         self.read_or_zero(BlockNo(last), &mut end)?;
         let start: Vec<_> = start.iter().map(|block| &block.0[..]).collect();
-        Ok(signature::find(&start.concat(), &end[0].0))
+        Ok(existing_data::find(&start.concat(), &end[0].0))
     }
 
     /// The foreign format on a device that has no valid primary super block.
     pub(crate) fn foreign_format(&self) -> Option<&'static str> {
         self.foreign_label()
-            .or_else(|| self.signature().ok()?.filter(|it| signature::is_foreign(it)))
+            .or_else(|| self.signature().ok()?.filter(|it| existing_data::is_foreign(it)))
     }
 
     fn reformatted(&self, what: &str) -> Failure {
@@ -498,7 +508,7 @@ impl DeviceReader {
     fn no_volume(&self, corrupt: Option<Corruption>) -> Failure {
         let name = &self.name;
         let is_ours = self.has_remains()
-            || self.signature().is_ok_and(|it| it.is_some_and(signature::is_ours));
+            || self.signature().is_ok_and(|it| it.is_some_and(existing_data::is_ours));
         let (foreign, unreadable) = (self.foreign_format(), self.check_all_read(None).err());
         Failure::new(match (unreadable, corrupt, foreign) {
             (_, None, Some(what)) => format!(

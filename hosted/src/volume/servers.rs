@@ -4,6 +4,9 @@
 //!
 //! * The watch ends once every server that should be running has written, or after one lease.
 
+pub(crate) mod address;
+pub(crate) mod slot_writer;
+
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;

@@ -13,7 +13,7 @@
 use super::node::{Node, Result};
 use crate::admin::bad_data::{BadData, bytes};
 use crate::admin::connection::Target;
-use crate::volume::heirs::part_in;
+use crate::volume::metadata::files_with_bad_blocks::part_in;
 use outrider_api::{Errno, ExtentKind, Volume};
 use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::extent::Extent;

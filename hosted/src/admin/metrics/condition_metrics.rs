@@ -14,7 +14,7 @@ use crate::health::conditions::{CONDITIONS, Condition};
 use crate::health::evidence::Evidence;
 use crate::health::names::Names;
 use crate::health::observations::Observations;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use crate::volume::servers::{ServerSlot, SlotState, watch_for, watch_time};
 use outrider_core::format::quorum::Slot;
 use outrider_core::metrics::definitions as m;

@@ -2,7 +2,7 @@
 
 use super::page::Page;
 use super::{bytes, float};
-use crate::volume::replica::Found;
+use crate::volume::offline::replica::Found;
 use outrider_core::metrics::definitions as m;
 
 /// Renders them.

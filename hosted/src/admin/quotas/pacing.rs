@@ -5,7 +5,7 @@
 
 use crate::admin::connection::device_of_directory;
 use crate::volume::device::DeviceReader;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::reservation::{device_error, find_volume, open_host};
+use crate::volume::device::reservation::{device_error, find_volume, open_host};
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::{Duty, Host, Lock, Mode, Registrar};
 use outrider_hal::Clock;

@@ -11,7 +11,7 @@ use crate::admin::settings::unstopped;
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::DeviceReader;
-use crate::volume::reservation::{device_error, open_host};
+use crate::volume::device::reservation::{device_error, open_host};
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::Host;
 use std::collections::BTreeSet;

@@ -11,7 +11,7 @@
 use crate::admin::connection::{self, Target, VerifiedLeader};
 use crate::admin::settings;
 use crate::failure::Failure;
-use crate::volume::reservation::device_error;
+use crate::volume::device::reservation::device_error;
 use outrider_core::format::settings::{SWITCH_PREEMPT_TESTED, Settings};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::ErrorCode;

@@ -17,7 +17,7 @@ use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files;
 use crate::admin::snapshots::ready;
 use crate::failure::Failure;
-use crate::volume::lookups::Lookups;
+use crate::volume::metadata::lookups::Lookups;
 use outrider_api::checksums::Unit;
 use outrider_api::{BLOCK_BYTES, Error, Extent, ExtentKind, FileKind, Ino, ROOT};
 use outrider_core::format::item::Inode;

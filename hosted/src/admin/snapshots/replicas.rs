@@ -8,7 +8,7 @@
 
 use super::is_ready;
 use super::space::{Costs, reserve};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::references::{Hold, SharedExtent};
 use outrider_core::format::snapshots::Snapshot;

@@ -8,7 +8,7 @@ use crate::admin::settings::enable;
 use crate::admin::snapshots;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::command;
 use outrider_core::format::features::INCOMPAT_SNAPSHOT_HOLDS;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};

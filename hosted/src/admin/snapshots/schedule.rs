@@ -11,8 +11,8 @@
 use super::show_time;
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::paths::Paths;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::paths::Paths;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::plural::plural;
 use outrider_core::format::snapshots::{ScheduleRecord, Snapshot, SnapshotName};
 use outrider_core::format::{BLOCK_BYTES, Ino};

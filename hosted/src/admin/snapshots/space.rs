@@ -11,7 +11,7 @@
 
 use crate::admin::pin::RootPin;
 use crate::failure::Failure;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::references::SharedExtent;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;

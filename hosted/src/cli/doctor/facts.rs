@@ -7,7 +7,7 @@ use crate::daemon::fence::start_obstacle;
 use crate::daemon::mount::existing::option_list;
 use crate::failure::Failure;
 use crate::volume::exclusive::holders::{device_number, servers_of};
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
 use outrider_hosted::platform::layers::{Hazard, hazards};

@@ -8,8 +8,8 @@
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::corruption_name;
-use crate::volume::journals;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::journals;
+use crate::volume::metadata::reader::Volume;
 use outrider_api::command;
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;

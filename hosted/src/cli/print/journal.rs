@@ -1,6 +1,6 @@
 //! JSON forms of a client's journal.
 
-use crate::volume::journals::{Journal, as_run};
+use crate::volume::metadata::journals::{Journal, as_run};
 use outrider_core::format::journal::JournalEntry;
 use outrider_core::format::records::Pool;
 use outrider_core::format::wire::message::{PoolPart, PoolParts};

@@ -9,8 +9,8 @@
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use crate::volume::offline::repair::in_scratch_dir;
 use crate::volume::random::random;
-use crate::volume::repair::in_scratch_dir;
 use outrider_api::owner::path_of;
 use rustix::fs::{AtFlags, CWD, FsWord, OFlags, fstatfs, linkat};
 use std::fs::{self, File};

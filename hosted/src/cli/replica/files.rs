@@ -2,9 +2,9 @@
 
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
-use crate::volume::lookups::Lookups;
-use crate::volume::paths::first_path;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::lookups::Lookups;
+use crate::volume::metadata::paths::first_path;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::escape::plain;
 use outrider_repair::read::walk::Tree;

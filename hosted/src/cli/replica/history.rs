@@ -23,7 +23,7 @@ use crate::admin::snapshots::schedule::{
 };
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::system_error;
-use crate::volume::replica::find_unless_volume;
+use crate::volume::offline::replica::find_unless_volume;
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotName;

@@ -6,7 +6,7 @@ use crate::admin::incidents;
 use crate::admin::snapshots::for_replica;
 use crate::failure::Failure;
 use crate::output;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use clap::Args;
 use outrider_api::plural::plural;
 use std::path::PathBuf;

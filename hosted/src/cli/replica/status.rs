@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::health::names::duration;
 use crate::volume::device::uuid;
 use crate::volume::exclusive::holders::users;
-use crate::volume::replica::{Found, find, no_replica};
+use crate::volume::offline::replica::{Found, find, no_replica};
 use crate::{output, size};
 use clap::Args;
 use humantime::format_duration;

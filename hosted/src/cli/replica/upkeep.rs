@@ -5,7 +5,7 @@ use crate::admin::snapshots::now_s;
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::system_error;
-use crate::volume::replica::explain;
+use crate::volume::offline::replica::explain;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::platform::disk::discard;
 use outrider_repair::replica::Replica;

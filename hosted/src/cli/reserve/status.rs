@@ -4,7 +4,7 @@ use crate::admin::reserve::nodes::{self, Node};
 use crate::failure::Failure;
 use crate::output::{self, heading, table};
 use crate::volume::device::DeviceReader;
-use crate::volume::reservation::open_host;
+use crate::volume::device::reservation::open_host;
 use outrider_core::format::settings::SWITCH_PREEMPT_TESTED;
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::Mode;

@@ -6,7 +6,7 @@ use crate::admin::reserve::test::{Fenced, Verdict, record, test};
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::DeviceReader;
-use crate::volume::reservation::{device_error, open_host};
+use crate::volume::device::reservation::{device_error, open_host};
 use serde_json::json;
 
 pub(super) fn run(target: &Target, json: bool) -> Result<(), Failure> {

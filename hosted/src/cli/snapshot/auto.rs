@@ -18,7 +18,7 @@ use crate::admin::snapshots::schedule::{MinFree, Rules, Schedule, parse_days, pa
 use crate::admin::snapshots::{is_ready, now_s};
 use crate::failure::{Failure, USAGE};
 use crate::volume::closed;
-use crate::volume::paths::Paths;
+use crate::volume::metadata::paths::Paths;
 use crate::volume::random::random;
 use clap::Args;
 use outrider_core::client::fs::ROOT;

@@ -16,7 +16,7 @@ use crate::admin::snapshots::diff::{Kind, Line, lines, paths_to_copy};
 use crate::admin::snapshots::{find, ready};
 use crate::failure::Failure;
 use crate::output;
-use crate::volume::lookups::Lookups;
+use crate::volume::metadata::lookups::Lookups;
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::format::key::Key;

@@ -11,7 +11,7 @@ use crate::health::{bad_blocks, replicas, silence, version};
 use crate::output::{heading, table};
 use crate::size;
 use crate::volume::features;
-use crate::volume::journals::Journal;
+use crate::volume::metadata::journals::Journal;
 use crate::volume::servers::SlotState;
 use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;

@@ -3,7 +3,7 @@
 use super::sample::Sample;
 use crate::admin::activity::Report;
 use crate::health::names::plain;
-use crate::volume::paths::{Paths, describe};
+use crate::volume::metadata::paths::{Paths, describe};
 use outrider_core::format::Ino;
 use outrider_core::format::key::KeyBytes;
 use outrider_core::format::wire::message::TrafficRecord;

@@ -7,9 +7,9 @@
 
 use super::{Config, Node};
 use crate::failure::Failure;
-use crate::volume::address::GivenAddress;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::servers::address::GivenAddress;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;

@@ -239,7 +239,7 @@ fn explain(obstacle: Obstacle, note: &str) -> Unproven {
 #[cfg(test)]
 mod tests {
     use super::{DeviceReader, FileLock, ManualFence, Offline, QUORUM_BLKNO, Unproven};
-    use crate::volume::mkfs::{Config, create};
+    use crate::volume::offline::mkfs::{Config, create};
     use outrider_core::format::super_block::ClusterLimits;
     use outrider_hal::{BLOCK_BYTES, Endpoint};
     use std::net::{Ipv4Addr, SocketAddr};

@@ -11,7 +11,7 @@
 
 use super::holders::{device_number, files_of_servers};
 use crate::volume::device::DeviceReader;
-use crate::volume::page_cache;
+use crate::volume::device::page_cache;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse, seq_after};
 use outrider_core::format::super_block::Super;

@@ -25,7 +25,7 @@ use crate::admin::snapshots::space::{Costs, FULL_BLOCKS, reserve};
 use crate::admin::snapshots::{is_ready, now_s};
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::reader::Volume;
+use crate::volume::metadata::reader::Volume;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_core::store::reserves::Floors;

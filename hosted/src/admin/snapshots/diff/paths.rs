@@ -3,7 +3,7 @@
 use super::changes::Link;
 use super::tree::{PathId, PathTree};
 use crate::failure::Failure;
-use crate::volume::lookups::Lookups;
+use crate::volume::metadata::lookups::Lookups;
 use outrider_core::client::fs::ROOT;
 use outrider_core::error::Corruption;
 use outrider_core::format::Ino;

@@ -6,14 +6,14 @@
 //!   other hosts, so the replica records its owner, and another host needs a confirmation.
 //! * A command that only reads the state takes no lock.
 
-use super::device::{DeviceReader, system_error};
-use super::direct_device::DirectDevice;
-use super::exclusive::acquire::open_exclusive;
-use super::random::random;
-use super::repair;
-use super::search::replica_bytes;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
+use crate::volume::device::direct::DirectDevice;
+use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::exclusive::acquire::open_exclusive;
+use crate::volume::find::whole_device::replica_bytes;
+use crate::volume::offline::repair;
+use crate::volume::random::random;
 use outrider_api::command;
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::root::Root;

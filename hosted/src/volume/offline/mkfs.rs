@@ -8,12 +8,13 @@
 
 use crate::failure::Failure;
 use crate::size;
+use crate::volume::device::reservation::refused_write;
 use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
 use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
+use crate::volume::find::existing_data;
+use crate::volume::find::whole_device;
 use crate::volume::random::random;
-use crate::volume::reservation::refused_write;
-use crate::volume::{search, signature};
 use outrider_core::error::Error;
 use outrider_core::format::features::{INCOMPAT_REDUNDANCY, INCOMPAT_REPLICA};
 use outrider_core::format::item::Time;
@@ -93,7 +94,7 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
     }
     let old_spares = match old {
         Some(old) => vec![spare_blkno(old.blocks())],
-        None => search::at_round_sizes(&reader).iter().map(|spare| spare.blkno).collect(),
+        None => whole_device::at_round_sizes(&reader).iter().map(|spare| spare.blkno).collect(),
     };
     reader.check_up()?;
     if config.size.is_some()
@@ -125,16 +126,18 @@ pub(crate) fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> 
     }
     let what = match reader.signature()? {
         Some(what) => what,
-        None if search::has_current_spare(reader)? => signature::REST,
+        None if whole_device::has_current_spare(reader)? => existing_data::REST,
         None => {
             refuse_if_unreadable(reader)?;
-            match signature::find_distant(reader.blocks(), |at, to| reader.read_or_zero(at, to))? {
+            match existing_data::find_distant(reader.blocks(), |at, to| {
+                reader.read_or_zero(at, to)
+            })? {
                 Some(what) => what,
                 None => return refuse_if_unreadable(reader),
             }
         }
     };
-    let is_corrupt = signature::is_ours(what) && reader.volume_to_use().is_err();
+    let is_corrupt = existing_data::is_ours(what) && reader.volume_to_use().is_err();
     let keep = if is_corrupt { "outrider repair -n shows what can be recovered, and " } else { "" };
     let what = format!("{} holds {what}; {keep}-f overwrites it", reader.name());
     reader.unless_failing(Err(Failure::new(what)))

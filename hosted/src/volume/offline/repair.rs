@@ -7,12 +7,12 @@
 //!   nodes out, and stops if a server starts on another.
 //! * A scratch file has no name, so it vanishes however the process ends.
 
-use super::device::DeviceReader;
-use super::direct_device::DirectDevice;
-use super::exclusive::in_use::QuorumBlocks;
-use super::exclusive::offline::{Offline, server_is_running};
-use super::reservation::refused_write;
 use crate::failure::Failure;
+use crate::volume::device::DeviceReader;
+use crate::volume::device::direct::DirectDevice;
+use crate::volume::device::reservation::refused_write;
+use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::exclusive::offline::{Offline, server_is_running};
 use crate::volume::random::random;
 use outrider_core::format::item::Time;
 use outrider_core::format::super_block::{Super, SuperError};
@@ -129,7 +129,7 @@ pub(crate) fn warn_of_avoided(path: &Path, blknos: &[BlockNo]) {
     }
 }
 
-pub(super) fn remedy(error: &Error) -> &'static str {
+pub(in crate::volume) fn remedy(error: &Error) -> &'static str {
     match error {
         Error::Super(SuperError::Truncated { .. }) => "Rescan the device, or restore its size",
         Error::Super(SuperError::UnknownFeatures(_)) | Error::ReadOnly => "Use a newer outrider",

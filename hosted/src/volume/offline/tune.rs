@@ -13,14 +13,14 @@
 //!   written. The same command completes the change.
 
 use crate::failure::Failure;
+use crate::volume::device::direct::DirectDevice;
+use crate::volume::device::reservation::refused_write;
 use crate::volume::device::{carved, corruption_name};
-use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::offline::{Offline, StoppedSlot, Unproven};
+use crate::volume::metadata::reader::Volume;
+use crate::volume::offline::repair::{self, explain, scratch_file};
 use crate::volume::random::random;
-use crate::volume::reader::Volume;
-use crate::volume::repair::{self, explain, scratch_file};
-use crate::volume::reservation::refused_write;
-use crate::volume::slot_writer::record_names;
+use crate::volume::servers::slot_writer::record_names;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
 use outrider_core::format::snapshots::SnapshotState;

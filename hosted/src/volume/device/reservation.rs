@@ -7,8 +7,8 @@
 //! * Keys derive from the cluster key. A command that may have changed it removes the old keys,
 //!   because a path with an old key would survive its host's preempt.
 
-use super::device::{DeviceReader, system_error};
 use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
 use outrider_api::command;
 use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::format::wire::message::ReservationKey;
@@ -175,7 +175,7 @@ fn remove_other_keys(path: &Path, volume: &Super) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::volume_if_any;
-    use crate::volume::mkfs::{Config, create};
+    use crate::volume::offline::mkfs::{Config, create};
     use outrider_core::format::super_block::ClusterLimits;
     use outrider_hal::Endpoint;
     use std::assert_matches;

@@ -1,7 +1,7 @@
 //! Reading the clients' declarations of the files that they write.
 
-use super::reader::{Volume, whole};
 use crate::failure::Failure;
+use crate::volume::metadata::reader::{Volume, whole};
 use outrider_core::format::file_set::FileRanges;
 use outrider_core::format::records::{ClientKey, ClientPart};
 use outrider_core::format::root::Root;

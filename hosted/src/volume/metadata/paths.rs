@@ -9,8 +9,8 @@
 //! * The lookups end after [`BUDGET`], even if the device hangs. A name that is uncommitted,
 //!   unreadable or late is unknown.
 
-use super::lookups::Lookups;
 use crate::failure::Failure;
+use crate::volume::metadata::lookups::Lookups;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::bad_data::{BadRange, Fault};

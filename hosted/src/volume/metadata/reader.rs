@@ -6,9 +6,9 @@
 //! * With redundancy, a bad node or root is read from its copy.
 //! * A tree is read only while its keys ascend, and no node twice, so every traversal is bounded.
 
-use super::device::{DeviceReader, corruption_name};
-use super::exclusive::in_use::QuorumBlocks;
 use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, corruption_name};
+use crate::volume::exclusive::in_use::QuorumBlocks;
 use outrider_core::error::Corruption;
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::btree::{Node, TreeRoot};

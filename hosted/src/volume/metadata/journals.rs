@@ -6,8 +6,8 @@
 //! * The entries are those that a replay under the same root would commit. That takes
 //!   [`read_verified`]: [`read`] assumes that their runs are intact.
 
-use super::reader::{Run, Volume, whole};
 use crate::failure::Failure;
+use crate::volume::metadata::reader::{Run, Volume, whole};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::BadBlock;
 use outrider_core::format::extent::Extent;

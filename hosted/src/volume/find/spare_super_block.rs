@@ -3,7 +3,7 @@
 //! The spare is the last block of the volume. That is the device's last block, unless the device
 //! has grown. In that case the settings of the newest root or the size field of the corrupt primary
 //! may still point to it. Otherwise it follows the last free extent, to which the roots lead.
-//! If all that fails, only a [search](super::search) finds it.
+//! If all that fails, only a [search](crate::volume::find::whole_device) finds it.
 //!
 //! # Invariants
 //!
@@ -29,25 +29,25 @@ use zerocopy::FromBytes;
 const TAIL_BLOCKS: u64 = 1 << 14;
 
 /// Reads a block; `None` if it is unreadable.
-pub(super) type Read<'a> = dyn Fn(BlockNo) -> Option<Box<Block>> + 'a;
+pub(in crate::volume) type Read<'a> = dyn Fn(BlockNo) -> Option<Box<Block>> + 'a;
 
 /// What is left of a volume on a device without a valid primary super block.
-pub(super) struct Remains {
+pub(in crate::volume) struct Remains {
     /// The spare super block and its address.
-    pub(super) spare: Option<(BlockNo, Super)>,
+    pub(in crate::volume) spare: Option<(BlockNo, Super)>,
     /// Whether a quorum block or a root is left.
-    pub(super) has_fixed_blocks: bool,
+    pub(in crate::volume) has_fixed_blocks: bool,
 }
 
 /// An unverified block that has the header of a metadata block, with its own address.
 #[derive(Clone)]
-pub(super) struct Metadata {
+pub(in crate::volume) struct Metadata {
     expected: ExpectedHeader,
     block: Box<Block>,
 }
 
 impl Metadata {
-    pub(super) fn of(blkno: BlockNo, block: &Block) -> Option<Metadata> {
+    pub(in crate::volume) fn of(blkno: BlockNo, block: &Block) -> Option<Metadata> {
         let header = Some(header(block)).filter(|header| header.blkno.get() == blkno.0)?;
         let kinds = [Magic::Quorum, Magic::Root, Magic::Btree, Magic::RunItems];
         let magic = kinds.into_iter().find(|kind| *kind as u32 == header.magic.get())?;
@@ -55,17 +55,17 @@ impl Metadata {
         Some(Metadata { expected, block: Box::new(block.clone()) })
     }
 
-    pub(super) fn magic(&self) -> Magic {
+    pub(in crate::volume) fn magic(&self) -> Magic {
         self.expected.magic
     }
 
     /// Whether it is a valid block of this volume.
-    pub(super) fn verifies(&self, volume: &Super) -> bool {
+    pub(in crate::volume) fn verifies(&self, volume: &Super) -> bool {
         block::open(&self.block, &volume.volume(), &self.expected).is_ok()
     }
 
     /// The highest address that it shows to be part of its volume: its own, or a free block.
-    pub(super) fn reach(&self) -> u64 {
+    pub(in crate::volume) fn reach(&self) -> u64 {
         let free = || {
             let node = node(&self.block)
                 .filter(|it| it.kind() == Tree::FreeByBlock as u8 && it.level() == 0)?;
@@ -76,12 +76,12 @@ impl Metadata {
 }
 
 /// Whether a spare may be that of the volume whose quorum blocks and roots are `fixed`.
-pub(super) fn fits(fixed: &[Metadata], spare: &Super) -> bool {
+pub(in crate::volume) fn fits(fixed: &[Metadata], spare: &Super) -> bool {
     fixed.is_empty() || fixed.iter().any(|block| block.verifies(spare))
 }
 
 /// Examines a device of `blocks` blocks.
-pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
+pub(in crate::volume) fn find(read: &Read<'_>, blocks: u64) -> Remains {
     let fixed = fixed_blocks(read);
     let spare_at = |blkno: BlockNo| {
         let block = read(blkno).filter(|_| blkno != SUPER_BLKNO)?;
@@ -101,7 +101,7 @@ pub(super) fn find(read: &Read<'_>, blocks: u64) -> Remains {
 }
 
 /// The quorum blocks and the roots of the first ring that are left.
-pub(super) fn fixed_blocks(read: &Read<'_>) -> Vec<Metadata> {
+pub(in crate::volume) fn fixed_blocks(read: &Read<'_>) -> Vec<Metadata> {
     let quorum = (0..SLOTS as u64).map(|slot| QUORUM_BLKNO.plus(slot));
     let ring = (0..2 * ROOT_PAIRS).map(|at| ROOT_BLKNO.plus(at));
     let fixed = |blkno| {
@@ -129,7 +129,7 @@ fn newest_root(fixed: &[Metadata]) -> Option<&RootBlock> {
 }
 
 /// The last free block according to the newest root.
-pub(super) fn last_free_block(read: &Read<'_>, fixed: &[Metadata]) -> Option<u64> {
+pub(in crate::volume) fn last_free_block(read: &Read<'_>, fixed: &[Metadata]) -> Option<u64> {
     let tree = newest_root(fixed)?.free_by_block;
     let mut blkno = tree.node.blkno();
     for _ in 0..tree.height {

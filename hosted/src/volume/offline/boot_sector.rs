@@ -2,8 +2,8 @@
 //!
 //! No node writes that block, and every version tolerates the change. So the volume may be in use.
 
-use super::device::{DeviceReader, system_error};
 use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
 use outrider_core::format::layout::MARKER_BLKNO;
 use outrider_core::format::marker::{self, BOOT_CODE, SECTOR};
 use outrider_hosted::platform::disk::{Access, open_file};

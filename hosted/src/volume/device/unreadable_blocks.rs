@@ -15,21 +15,21 @@ static BLOCKS: Mutex<BTreeSet<(GivenUp, BlockNo)>> = Mutex::new(BTreeSet::new())
 
 /// The blocks of one device or image file, which its inode identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct GivenUp {
+pub(in crate::volume) struct GivenUp {
     dev: u64,
     ino: u64,
 }
 
 impl GivenUp {
-    pub(super) fn of(file: &File) -> io::Result<GivenUp> {
+    pub(in crate::volume) fn of(file: &File) -> io::Result<GivenUp> {
         file.metadata().map(|found| GivenUp { dev: found.dev(), ino: found.ino() })
     }
 
-    pub(super) fn contains(self, blkno: BlockNo) -> bool {
+    pub(in crate::volume) fn contains(self, blkno: BlockNo) -> bool {
         locked(&BLOCKS).contains(&(self, blkno))
     }
 
-    pub(super) fn mark(self, blkno: BlockNo, is_given_up: bool) {
+    pub(in crate::volume) fn mark(self, blkno: BlockNo, is_given_up: bool) {
         match is_given_up {
             true => locked(&BLOCKS).insert((self, blkno)),
             false => locked(&BLOCKS).remove(&(self, blkno)),

@@ -15,10 +15,10 @@
 //! * A guess ends the search early only if the first [`BLOCKS_MIN`] blocks and the other guesses
 //!   show no other volume, and a root confirms the size.
 
-use super::device::{DeviceReader, uuid};
-use super::spare::{self, Metadata};
 use crate::failure::Failure;
 use crate::size;
+use crate::volume::device::{DeviceReader, uuid};
+use crate::volume::find::spare_super_block::{self, Metadata};
 use outrider_api::command;
 use outrider_core::format::block::{Magic, header};
 use outrider_core::format::layout::{BLOCKS_MIN, QUORUM_BLKNO, SUPER_BLKNO};
@@ -42,8 +42,8 @@ const VOLUMES_MAX: usize = 8;
 
 /// A spare super block.
 #[derive(Clone, Copy)]
-pub(super) struct Spare {
-    pub(super) blkno: BlockNo,
+pub(in crate::volume) struct Spare {
+    pub(in crate::volume) blkno: BlockNo,
     volume: Super,
 }
 
@@ -73,13 +73,13 @@ fn round_ends(reader: &DeviceReader) -> impl Iterator<Item = BlockNo> {
 }
 
 /// The spares at the ends of round sizes, in ascending order.
-pub(super) fn at_round_sizes(reader: &DeviceReader) -> Vec<Spare> {
+pub(in crate::volume) fn at_round_sizes(reader: &DeviceReader) -> Vec<Spare> {
     let spare = |at| Spare::of(at, &*reader.read(at).ok()?, reader.blocks());
     round_ends(reader).filter_map(spare).collect()
 }
 
 /// The largest round size, in bytes, at whose end a replica has left its spare.
-pub(super) fn replica_bytes(reader: &DeviceReader) -> Option<u64> {
+pub(in crate::volume) fn replica_bytes(reader: &DeviceReader) -> Option<u64> {
     let is_spare = |at: &BlockNo| {
         let verify = |block: &Block| Unverified::new(block).verify_replica(*at, reader.blocks());
         reader.read(*at).is_ok_and(|block| matches!(verify(&block), Ok(Some(_))))
@@ -89,7 +89,7 @@ pub(super) fn replica_bytes(reader: &DeviceReader) -> Option<u64> {
 
 /// Whether a spare at a round size may be the current one of its volume, or leads to that. Growth
 /// leaves the previous spare in place, and no volume can be repaired from it.
-pub(super) fn has_current_spare(reader: &DeviceReader) -> Result<bool, Failure> {
+pub(in crate::volume) fn has_current_spare(reader: &DeviceReader) -> Result<bool, Failure> {
     let spares = at_round_sizes(reader);
     if spares.is_empty() {
         return Ok(false);
@@ -198,7 +198,7 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(reader: &'a DeviceReader) -> Search<'a> {
-        let fixed = spare::fixed_blocks(&|blkno| reader.read(blkno).ok());
+        let fixed = spare_super_block::fixed_blocks(&|blkno| reader.read(blkno).ok());
         let (spares, first) = Default::default();
         Search { reader, fixed, spares, fsid: None, is_mixed: false, first, furthest: None }
     }
@@ -239,7 +239,7 @@ impl<'a> Search<'a> {
     fn add(&mut self, spare: Spare) {
         let (fsid, spares) = (spare.volume.fsid(), &mut self.spares);
         let has_room = spares.len() < VOLUMES_MAX;
-        if spare::fits(&self.fixed, &spare.volume)
+        if spare_super_block::fits(&self.fixed, &spare.volume)
             && spares.get(&fsid).map_or(has_room, |known| known.blkno < spare.blkno)
         {
             spares.insert(fsid, spare);
@@ -254,7 +254,8 @@ impl<'a> Search<'a> {
         let root = |blkno| Metadata::of(blkno, &*read(blkno)?);
         let roots = spare.volume.root_blknos().filter_map(root);
         let is_valid = |it: &Metadata| it.magic() == Magic::Root && it.verifies(&spare.volume);
-        let last_free = spare::last_free_block(&read, &roots.filter(is_valid).collect::<Vec<_>>())?;
+        let last_free =
+            spare_super_block::last_free_block(&read, &roots.filter(is_valid).collect::<Vec<_>>())?;
         (last_free < spare.blkno.0).then_some(spare)
     }
 

@@ -10,11 +10,11 @@
 //! * Nodes of one kernel are one host, whatever their containers call it. So are its earlier boots.
 //! * A node counts until it has shut down cleanly, or is evicted or declared fenced.
 
-use super::device::{DeviceReader, system_error};
-use super::exclusive::holders::device_number;
-use super::exclusive::in_use::QuorumBlocks;
-use super::reader::{Volume, whole};
 use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::exclusive::holders::device_number;
+use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::metadata::reader::{Volume, whole};
 use outrider_core::format::quorum::{BootId, HostId, Slot, State};
 use outrider_core::format::records::{ClientKey, ClientPart, ClientRecord, ClientState};
 use outrider_core::format::super_block::Super;

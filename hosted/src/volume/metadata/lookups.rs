@@ -1,8 +1,8 @@
 //! Lookups of items on a device, with a cache of its blocks.
 
-use super::device::{DeviceReader, corruption_name};
-use super::reader::Volume;
 use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, corruption_name};
+use crate::volume::metadata::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::key::{ItemKey, Key};

@@ -14,8 +14,8 @@
 //!   checksums, or the device fails.
 //! * Only the device is read, and all items are those of one commit.
 
-use super::lookups::Lookups;
 use crate::failure::Failure;
+use crate::volume::metadata::lookups::Lookups;
 use outrider_core::client::fs::ROOT;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_data::{BadRange, Fault};

@@ -6,8 +6,8 @@
 //! * An ambiguous tag is an error.
 //! * All devices are probed in parallel, under one timeout.
 
-use super::device::{self, DeviceReader};
 use crate::failure::Failure;
+use crate::volume::device::{self, DeviceReader};
 use outrider_core::format::super_block::Super;
 use std::fs;
 use std::path::{Path, PathBuf};

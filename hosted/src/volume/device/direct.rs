@@ -12,9 +12,9 @@
 //! * A write fails with [`IoError::Device`] while one of them, which was readable, cannot be read.
 //! * One that was unreadable and becomes readable counts as changed, unless it was written here.
 
-use super::device::{DeviceReader, system_error};
-use super::given_up::GivenUp;
 use crate::failure::Failure;
+use crate::volume::device::unreadable_blocks::GivenUp;
+use crate::volume::device::{DeviceReader, system_error};
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;

@@ -3,9 +3,9 @@
 //! Linux keeps them while any process has the device open, and has separate ones for each layer: a
 //! partition and its disk, a map and its paths, a loop device and its file.
 
-use super::device::system_error;
-use super::exclusive::holders::{System, device_number};
 use crate::failure::Failure;
+use crate::volume::device::system_error;
+use crate::volume::exclusive::holders::{System, device_number};
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
 use std::path::Path;

@@ -6,10 +6,10 @@
 //!   does.
 
 use crate::failure::Failure;
+use crate::volume::device::direct::DirectDevice;
+use crate::volume::device::reservation::refused_write;
 use crate::volume::device::{DeviceReader, carved, drive};
-use crate::volume::direct_device::DirectDevice;
 use crate::volume::exclusive::in_use::QuorumBlocks;
-use crate::volume::reservation::refused_write;
 use outrider_core::format::address::Address;
 use outrider_core::format::layout::{QUORUM_BLKNO, spare_blkno};
 use outrider_core::format::quorum::{Published, SLOTS, Slot, SlotRecord, seq_after};

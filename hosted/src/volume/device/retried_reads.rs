@@ -7,8 +7,8 @@
 //! * Once the device is down, read errors say nothing about blocks. The command must then end with
 //!   [`failing`], whatever it has concluded.
 
-use super::given_up::GivenUp;
 use crate::failure::Failure;
+use crate::volume::device::unreadable_blocks::GivenUp;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use outrider_repair::{Device, OUTAGE_MAX, Retrying};
 use std::cell::RefCell;
@@ -18,24 +18,24 @@ use std::os::unix::fs::FileExt;
 use std::slice::from_mut;
 
 /// What to do about unreadable blocks.
-pub(super) const UNREADABLE_REMEDY: &str =
+pub(in crate::volume) const UNREADABLE_REMEDY: &str =
     "see the system log, and if the device is failing, copy it with ddrescue and use the copy";
 
 /// Repeats the failed reads of one device.
-pub(super) struct Rereads(RefCell<Retrying<ReadOnly>>);
+pub(in crate::volume) struct Rereads(RefCell<Retrying<ReadOnly>>);
 
 impl Rereads {
-    pub(super) fn new(file: File, blocks: u64) -> io::Result<Rereads> {
+    pub(in crate::volume) fn new(file: File, blocks: u64) -> io::Result<Rereads> {
         let given_up = GivenUp::of(&file)?;
         Ok(Rereads(RefCell::new(Retrying::new(ReadOnly { file, blocks, given_up }))))
     }
 
     /// Repeats a failed read, and returns whether it has succeeded.
-    pub(super) fn read(&self, blkno: BlockNo, block: &mut Block) -> bool {
+    pub(in crate::volume) fn read(&self, blkno: BlockNo, block: &mut Block) -> bool {
         self.0.borrow_mut().read(blkno, from_mut(block)).is_ok()
     }
 
-    pub(super) fn is_down(&self) -> bool {
+    pub(in crate::volume) fn is_down(&self) -> bool {
         self.0.borrow().is_down()
     }
 }
@@ -51,7 +51,7 @@ pub(crate) fn describe_unreadable(name: &str, blknos: &[BlockNo]) -> Option<Stri
 }
 
 /// The failure for a device that is down.
-pub(super) fn failing(name: &str) -> Failure {
+pub(in crate::volume) fn failing(name: &str) -> Failure {
     Failure::new(format!(
         "{name} is failing: no block could be read for {} s. That says nothing about the volume; \
          see the system log, check the paths to the device, then run the command again",
