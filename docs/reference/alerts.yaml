@@ -1,4 +1,4 @@
-# Generated from hosted/src/health/alerts/basic.yaml and hosted/src/health/conditions.rs.
+# Generated from hosted/program/health/alerts/basic.yaml and hosted/program/health/conditions.rs.
 groups:
   - name: outrider
     rules:

@@ -29,8 +29,9 @@ impl<'t> Files<'t> {
     /// Adds a source file: its path from the workspace's root, and its code without comments and
     /// tests.
     pub(super) fn add(&mut self, path: &'t str, code: &'t str) {
-        let (package, inner) =
-            path.trim_end_matches(".rs").split_once("/src/").unwrap_or(("", path));
+        let stem = path.trim_end_matches(".rs");
+        let of_program = stem.strip_prefix("hosted/program/").map(|inner| ("program", inner));
+        let (package, inner) = of_program.or(stem.split_once("/src/")).unwrap_or(("", path));
         let mut module: Module<'t> = vec![package];
         module.extend(inner.split('/').filter(|name| !["lib", "main", "mod"].contains(name)));
         // Each program in `src/bin` is a crate of its own.

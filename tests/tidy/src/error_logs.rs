@@ -11,19 +11,19 @@ const WAYS: &[(&str, &[&str])] = &[
         "Level::Error",
         &[
             "hosted/src/sys/log",
-            "hosted/src/cli/doctor",
+            "hosted/program/cli/doctor",
             "core/src/trace/",
             "core/src/server/events.rs",
         ],
     ),
-    ("log_server_error", &["hosted/src/sys/fault.rs", "hosted/src/daemon/server/event_log.rs"]),
+    ("log_server_error", &["hosted/src/sys/fault.rs", "hosted/program/daemon/server/event_log.rs"]),
     // These tell the caller of a command, and set its exit code.
     (
         "command_error",
         &[
             "hosted/src/sys/log.rs",
-            "hosted/src/main.rs",
-            "hosted/src/cli/",
+            "hosted/program/main.rs",
+            "hosted/program/cli/",
             "hosted/csi/src/cli.rs",
             "hosted/csi/src/node.rs",
         ],

@@ -255,7 +255,8 @@ pub fn check_top_level(name: &str) -> Option<Finding> {
 
 /// The code of a source file without comments and tests, or `None` if it is a test file.
 fn product_code(path: &str, text: &str) -> Option<String> {
-    let is_product = path.contains("/src/") && path.ends_with(".rs") && !is_test_path(path);
+    let is_source = path.contains("/src/") || path.starts_with("hosted/program/");
+    let is_product = is_source && path.ends_with(".rs") && !is_test_path(path);
     is_product.then(|| without_tests(&blank_comments_and_strings(text)).to_owned())
 }
 
@@ -353,7 +354,7 @@ impl File<'_> {
             if let Some(what) = error_logs::find(self.path, line).filter(|_| index < lines) {
                 self.find(index + 1, what);
             }
-            if self.path.starts_with("hosted/src/admin") && index < lines {
+            if self.path.starts_with("hosted/program/admin") && index < lines {
                 self.check_admin_line(index + 1, line);
             }
             if in_core && index < lines {

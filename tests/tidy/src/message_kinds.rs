@@ -30,7 +30,7 @@ pub struct KindUses {
 impl KindUses {
     /// Reads a file, given by its path from the workspace's root.
     pub fn read(&mut self, path: &str, text: &str) {
-        let is_product = ["core/src/", "hosted/src/", "unikernel/src/"];
+        let is_product = ["core/src/", "hosted/src/", "hosted/program/", "unikernel/src/"];
         if !is_product.iter().any(|dir| path.starts_with(dir)) || is_test_path(path) {
             return;
         }

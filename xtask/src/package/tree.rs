@@ -97,7 +97,7 @@ impl Tree {
         chmod(&at.join("etc"), "755")?;
         let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
         tree.put(&format!("{SYSTEMD}/plocate-updatedb.service.d/50-outrider.conf"), drop_in)?;
-        let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
+        let rule = read(&root().join("hosted/program/cli/probe/outrider.rules"))?;
         tree.put("usr/lib/udev/rules.d/61-outrider.rules", rule.replace("PROGRAM", PROGRAM))?;
         tree.put_manuals(arch, program)?;
         // The archiver's package has the real page of that name.

@@ -63,6 +63,7 @@ fn sources(at: &Path, text: &mut String) {
 fn mutation_matrix_names_existing_tests() {
     let (mut core, mut hosted, mut here) = Default::default();
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../hosted/src"), &mut hosted);
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../hosted/program"), &mut hosted);
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src"), &mut core);
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"), &mut here);
     for mutant in Mutant::ALL {

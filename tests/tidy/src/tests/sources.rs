@@ -42,8 +42,8 @@ fn crates_depend_one_way() {
         ("hosted/direct/src/a.rs", "use outrider_api::Volume;"),
         ("hosted/archive/src/a.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_archive::run;"),
-        ("hosted/src/admin/a.rs", "use crate::cli::quota;"),
-        ("hosted/src/admin/a.rs", "use clap::Args;"),
+        ("hosted/program/admin/a.rs", "use crate::cli::quota;"),
+        ("hosted/program/admin/a.rs", "use clap::Args;"),
         ("hal/src/a.rs", "use outrider_core::node;"),
         ("core/src/error.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_tests::sim::world::World;"),
@@ -224,13 +224,13 @@ fn import_cycles_are_found() {
 fn errors_are_logged_only_with_a_condition() {
     for (path, code) in [
         ("hosted/src/mount/a.rs", "fn f() { tracing::error!(\"lost\") }"),
-        ("hosted/src/daemon/a.rs", "fn f() { log::command_error(\"lost\") }"),
+        ("hosted/program/daemon/a.rs", "fn f() { log::command_error(\"lost\") }"),
         ("hosted/csi/src/a.rs", "use outrider_hosted::sys::log::command_error;"),
         ("unikernel/src/a.rs", "fn f() { log::line(Level::Error, text) }"),
     ] {
         assert_found(path, code, "use fault::report");
     }
-    assert_clean("hosted/src/cli/a.rs", "fn f() { log::command_error(\"usage\") }");
+    assert_clean("hosted/program/cli/a.rs", "fn f() { log::command_error(\"usage\") }");
     assert_clean("hosted/src/a.rs", "compile_error!(\"Linux\");");
 }
 

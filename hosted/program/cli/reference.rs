@@ -41,7 +41,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("reference/offline.md", &["read-xattr-index", "read-xattr-totals"]),
 ];
 
-const COMMANDS_SOURCE: &str = "the definitions in hosted/src/cli";
+const COMMANDS_SOURCE: &str = "the definitions in hosted/program/cli";
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const BASIC: &str = "hosted/src/health/alerts/basic.yaml";
+const BASIC: &str = "hosted/program/health/alerts/basic.yaml";
 const CHART: &str = "hosted/csi/chart/alerts.yaml";
 /// The start of the part of that file which is not generated.
 const DRIVER_GROUP: &str = "  - name: outrider-csi\n";
 const RULE: &str = "      - alert: ";
-const SOURCE: &str = "hosted/src/health/conditions.rs";
+const SOURCE: &str = "hosted/program/health/conditions.rs";
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)
