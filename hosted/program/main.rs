@@ -31,7 +31,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     log::init();
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let args: Vec<OsString> = std::env::args_os().collect();
     let status = match program_name(&args) {
         Some(name) if is_helper(name, "mount") => mount_exit_code(run(args)),

@@ -7,8 +7,8 @@
 
 use crate::size;
 use indicatif::{ProgressBar, ProgressStyle};
+use outrider_direct::{Phase, Progress as Step};
 use outrider_hal::BLOCK_BYTES;
-use outrider_repair::{Phase, Progress as Step};
 use std::time::{Duration, Instant};
 
 /// The delay before the first update, and between updates.

@@ -23,4 +23,4 @@ pub mod timed_call;
 pub mod unix_diag;
 pub mod waiting;
 
-pub use outrider_api::escape;
+pub use outrider_util::escape;

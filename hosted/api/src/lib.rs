@@ -31,30 +31,16 @@ pub mod call;
 pub mod checksums;
 mod clones;
 mod error;
-pub mod escape;
 mod feed;
 mod inode;
-#[doc(hidden)]
-pub mod metrics_http;
 mod names;
 mod offline;
 pub mod owner;
-#[doc(hidden)]
-pub mod panics;
-#[doc(hidden)]
-pub mod plural;
-#[doc(hidden)]
-pub mod polling;
 pub mod quota;
 #[doc(hidden)]
 pub mod resolve;
-pub mod shell;
 mod sys;
 mod tags;
-#[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
-pub mod time_units;
 mod volume;
 mod waiters;
 pub mod xattr;

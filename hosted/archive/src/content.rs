@@ -12,7 +12,7 @@ use crate::record::{Record, Window, bytes_of};
 use crate::store::Origin;
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
-use outrider_api::polling::Polling;
+use outrider_util::polling::Polling;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::atomic::Ordering;

@@ -9,9 +9,9 @@ use crate::volume::{
     BLOCK, Child, Extent, Feed, Ino, LINKS_MAX, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
 use lock_file::LockFile;
-use outrider_api::polling::Polling;
 use outrider_api::xattr::IdentityRecord;
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
+use outrider_util::polling::Polling;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};

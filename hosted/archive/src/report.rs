@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::volume::Ino;
-use outrider_api::escape::plain;
+use outrider_util::escape::plain;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 

@@ -65,7 +65,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     rules: jobs::Rules,
     /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
-    #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
+    #[arg(long, value_parser = outrider_util::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 

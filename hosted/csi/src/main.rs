@@ -1,6 +1,6 @@
 //! The program `outrider-csi`.
 
 fn main() -> std::process::ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     outrider_csi::run()
 }

@@ -1,8 +1,8 @@
 //! The driver's own metrics. Each appears once the process has used it.
 
 use crate::error::Result;
-use outrider_api::metrics_http;
 use outrider_hosted::sys::log;
+use outrider_util::metrics_http;
 use prometheus::{
     IntCounterVec, IntGauge, IntGaugeVec, TextEncoder, register_int_counter_vec,
     register_int_gauge, register_int_gauge_vec,

@@ -47,7 +47,7 @@ pub(crate) struct Options {
     recursive_fs_group: bool,
     /// Serve the metrics of the driver and of the read-only mount at this address and port. A port
     /// alone listens on 127.0.0.1.
-    #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
+    #[arg(long, value_parser = outrider_util::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 

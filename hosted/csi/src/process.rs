@@ -1,8 +1,8 @@
 //! The `outrider` program as a child process, and what its parent needs to supervise it.
 
 use crate::error::{Context, Result};
-use outrider_api::polling::Polling;
 use outrider_hosted::sys::{log, priority};
+use outrider_util::polling::Polling;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{
     Pid, Signal, kill_process, set_parent_process_death_signal, setpriority_process,

@@ -20,9 +20,9 @@ use crate::process::{
 };
 use crate::reports::{ClusterStatus, Reservations, Server, Servers};
 use crate::volume::device;
-use outrider_api::command;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log;
+use outrider_util::command;
 use pod::{Pod, Warnings};
 use slots::Slots;
 use std::io::{ErrorKind, read_to_string};

@@ -12,7 +12,6 @@ pub(crate) mod tree;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_api::command;
 use outrider_api::quota::{
     AccountState, COUNT_XATTR, Listing, PROJECT_XATTR, assign_xattr, list_xattr, read_progress,
     write_limits,
@@ -22,6 +21,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_hosted::sys::mountinfo::status_xattr_name;
+use outrider_util::command;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use zerocopy::FromBytes;

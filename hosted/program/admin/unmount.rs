@@ -12,7 +12,6 @@
 use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
 use crate::volume::device::{capability_hint, system_error};
-use outrider_api::command;
 use outrider_api::owner::path_of;
 use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
@@ -25,6 +24,7 @@ use outrider_hosted::sys::mountinfo::{
 };
 use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
+use outrider_util::command;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::fs::{Mode, OFlags};

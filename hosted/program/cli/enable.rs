@@ -7,8 +7,8 @@ use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
-use outrider_api::command;
 use outrider_core::format::features::{Feature, INCOMPAT_CHECKSUMS, INCOMPAT_QUOTAS};
+use outrider_util::command;
 use serde_json::json;
 use std::path::PathBuf;
 

@@ -15,9 +15,9 @@ use outrider_core::format::ClientId;
 use outrider_core::format::records::{ClientKey, ClientPart, ClientRecord};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
+use outrider_direct::read::walk::Tree;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::waiting::Waiting;
-use outrider_repair::read::walk::Tree;
 use std::path::PathBuf;
 use std::time::Duration;
 

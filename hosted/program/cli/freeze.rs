@@ -22,8 +22,6 @@ use crate::output;
 use crate::volume::device::page_cache;
 use crate::volume::random::random;
 use clap::Args;
-use outrider_api::command;
-use outrider_api::shell::Words;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult, ServerAnswer,
 };
@@ -34,6 +32,8 @@ use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::signals::{Request, Signals};
 use outrider_hosted::sys::waiting::Waiting;
+use outrider_util::command;
+use outrider_util::shell::Words;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
 use std::io;

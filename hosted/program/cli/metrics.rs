@@ -4,8 +4,8 @@ use crate::admin::metrics::collect;
 use crate::failure::Failure;
 use crate::output;
 use clap::Args;
-use outrider_api::metrics_http;
 use outrider_hosted::sys::log::notice;
+use outrider_util::metrics_http;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -31,7 +31,7 @@ use outrider_core::format::references::{Hold, SharedExtent, queued};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::snapshots::Snapshot;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 

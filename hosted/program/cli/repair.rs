@@ -22,10 +22,10 @@ use crate::volume::offline::repair::{self, Target, explain, scratch_file};
 use clap::Args;
 use new_file::NewFile;
 use outrider_core::quorum::ManualFence;
+use outrider_direct::repair::report::Report;
+use outrider_direct::{Error, Overlay, Undo};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::repair::report::Report;
-use outrider_repair::{Error, Overlay, Undo};
 use report::{Plan, UndoFile};
 use rustix::io::Errno;
 use std::cell::RefCell;
@@ -148,7 +148,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
     };
     let mut store = outputs.undo.as_ref().map_or_else(scratch_file, NewFile::open)?;
     let mut overlay = Overlay::new(&mut store);
-    let inputs = outrider_repair::Options {
+    let inputs = outrider_direct::Options {
         accepts_unreadable: options.accept_unreadable,
         accepts_full: options.accept_full,
         drops_corrupt_snapshots: options.drop_corrupt_snapshots,
@@ -172,9 +172,9 @@ fn repair(options: &Options) -> Result<u8, Failure> {
     };
     let device = &mut target.device;
     let done = match options.dry_run {
-        true => outrider_repair::plan(device, &mut overlay, &inputs, &mut progress),
+        true => outrider_direct::plan(device, &mut overlay, &inputs, &mut progress),
         false => {
-            outrider_repair::repair(device, &mut overlay, &inputs, &mut confirm, &mut progress)
+            outrider_direct::repair(device, &mut overlay, &inputs, &mut confirm, &mut progress)
         }
     };
     drop(bar);
@@ -292,7 +292,7 @@ fn revert(options: &Options, file: &Path) -> Result<(), Failure> {
     Progress::during(|progress| locate_volume(path, progress))?;
     let mut target = Target::open_for_writing(path, &options.fenced)?;
     let device = &mut target.device;
-    let done = Progress::during(|progress| outrider_repair::revert(device, &mut undo, progress));
+    let done = Progress::during(|progress| outrider_direct::revert(device, &mut undo, progress));
     let done = done.map_err(|error| explain(path, &error));
     let except = match &device.interruption(path).map_or(done, Err)?[..] {
         [] => String::new(),

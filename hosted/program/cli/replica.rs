@@ -1,6 +1,6 @@
 //! `outrider replica`: the commands for passive copies of a volume.
 //!
-//! These modules have the options, the locks and the reports. `outrider_repair::replica` does the
+//! These modules have the options, the locks and the reports. `outrider_direct::replica` does the
 //! work on the device. `docs/protect/replicas.md` is the guide.
 
 mod command;

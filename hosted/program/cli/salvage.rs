@@ -20,11 +20,11 @@ use crate::volume::exclusive::acquire::hold;
 use crate::volume::find::whole_device::locate_volume;
 use crate::volume::offline::repair::{self, Target, explain, scratch_file};
 use clap::Args;
+use outrider_direct::{Overlay, SharedOverlay};
 use outrider_hosted::fuse;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log;
-use outrider_repair::{Overlay, SharedOverlay};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -98,7 +98,7 @@ fn plan(options: &Options, target: &mut Target) -> Result<SharedOverlay, Failure
         .map_err(|error| Failure::new(format!("cannot use a temporary file: {error}")))?;
     let mut planned = Overlay::new(&mut store);
     let done = Progress::during(|progress| {
-        outrider_repair::salvage(&mut target.device, &mut planned, &inputs, progress)
+        outrider_direct::salvage(&mut target.device, &mut planned, &inputs, progress)
     });
     let (report, kept) = &done.map_err(failed)?;
     let blocks = planned.len();

@@ -5,11 +5,11 @@ use crate::daemon::server::{self, Config};
 use crate::failure::Failure;
 use crate::volume::servers::address::GivenAddress;
 use clap::Args;
-use outrider_api::metrics_http::parse_address;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::duration;
 use outrider_hosted::sys::log::to_system_log;
+use outrider_util::metrics_http::parse_address;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -13,7 +13,6 @@ use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::boot_sector;
 use crate::volume::offline::tune::{Overrides, Unused};
 use clap::Args;
-use outrider_api::command;
 use outrider_core::format::address::Address;
 use outrider_core::format::features::{
     Feature, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS,
@@ -23,6 +22,7 @@ use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;
+use outrider_util::command;
 use std::path::PathBuf;
 
 /// Change the servers, label, limits or features of an unused volume.

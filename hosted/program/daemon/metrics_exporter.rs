@@ -2,8 +2,8 @@
 
 use crate::admin::metrics::{MountMetrics, render};
 use crate::failure::Failure;
-use outrider_api::metrics_http;
 use outrider_hosted::sys::log::notice;
+use outrider_util::metrics_http;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;

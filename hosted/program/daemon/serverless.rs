@@ -16,9 +16,9 @@ use crate::volume::offline::replica::{explain, find_unless_volume, other_owner};
 use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
+use outrider_direct::SharedOverlay;
+use outrider_direct::replica::Error;
 use outrider_hosted::sys::log;
-use outrider_repair::SharedOverlay;
-use outrider_repair::replica::Error;
 use std::path::Path;
 use std::sync::Arc;
 

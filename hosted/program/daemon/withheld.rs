@@ -12,9 +12,9 @@
 use crate::failure::Failure;
 use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::replica::find_unless_volume;
-use outrider_api::command;
 use outrider_core::format::bad_data::{BadRange, BadRanges};
 use outrider_hosted::sys::log;
+use outrider_util::command;
 use std::io;
 use std::path::Path;
 use std::thread;

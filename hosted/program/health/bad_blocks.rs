@@ -11,12 +11,12 @@ use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::device::corruption_name;
 use crate::volume::metadata::reader::Volume;
-use outrider_api::command;
-use outrider_api::plural::plural;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
+use outrider_util::command;
+use outrider_util::plural::plural;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

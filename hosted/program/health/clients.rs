@@ -9,9 +9,9 @@ use super::observations::Observations;
 use super::silence;
 use crate::admin::leader_status::LeaderStatus;
 use crate::size;
-use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
+use outrider_util::command;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

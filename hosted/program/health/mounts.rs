@@ -5,8 +5,8 @@
 
 use super::observations::Observations;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
-use outrider_api::command;
-use outrider_api::shell::Words;
+use outrider_util::command;
+use outrider_util::shell::Words;
 use std::path::PathBuf;
 
 /// Local mounts that are dead, evicted or hung, or have lost files.

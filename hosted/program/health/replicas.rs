@@ -10,10 +10,10 @@ use crate::admin::age::Age;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::size;
-use outrider_api::command;
-use outrider_api::shell::Name;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::Snapshot;
+use outrider_util::command;
+use outrider_util::shell::Name;
 use serde_json::{Value, json};
 use std::time::Duration;
 

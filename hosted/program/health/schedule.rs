@@ -8,7 +8,7 @@ use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Schedule, hour_of};
 use crate::admin::snapshots::show_time;
-use outrider_api::command;
+use outrider_util::command;
 
 /// The time that the timer gets for its first run after the hosts were off.
 const START_MS: u64 = 10 * 60 * 1000;

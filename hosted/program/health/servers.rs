@@ -6,8 +6,8 @@
 use super::names::duration;
 use super::observations::Observations;
 use crate::volume::servers::{ServerSlot, SlotState};
-use outrider_api::command;
-use outrider_api::shell::Words;
+use outrider_util::command;
+use outrider_util::shell::Words;
 use std::net::SocketAddr;
 use std::time::Duration;
 

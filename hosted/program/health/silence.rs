@@ -3,9 +3,9 @@
 use super::names::duration;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::servers::ServerSlot;
-use outrider_api::command;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::wire::message::{ClientStatusRecord, Health};
+use outrider_util::command;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -9,10 +9,10 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::SPACE_REMEDY;
 use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::size;
-use outrider_api::command;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotState;
 use outrider_core::format::wire::ErrorCode;
+use outrider_util::command;
 
 /// The usage, in percent, from which a volume is nearly full.
 const NEARLY_FULL: u64 = 95;

@@ -1,7 +1,7 @@
 //! The messages about a [closed](outrider_core::format::super_block::Super::is_closed) volume.
 
 use crate::failure::Failure;
-use outrider_api::command;
+use outrider_util::command;
 use std::fmt::Display;
 
 /// Says that the volume on `device` is closed, and what to do.

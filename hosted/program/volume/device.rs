@@ -38,6 +38,7 @@ use outrider_core::format::super_block::{
     LEASE_MS_MIN, Super, SuperError, Unverified, recovery_ms_min,
 };
 use outrider_core::node::{Action, Event, More, Node};
+use outrider_direct::SharedOverlay;
 use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock, Instant};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::disk::{Access, FileDevice, count_blocks, open_file};
@@ -45,7 +46,6 @@ use outrider_hosted::platform::memory::region;
 use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::SharedOverlay;
 use rustix::fs::ioctl_blksszget;
 use rustix::io::preadv;
 use rustix::process::geteuid;

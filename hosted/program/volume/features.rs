@@ -1,13 +1,13 @@
 //! Names of a volume's incompatible features, and the refusal of a volume that lacks required ones.
 
 use crate::failure::Failure;
-use outrider_api::command;
 use outrider_core::format::features::{
     CONVERSION_ADVICE, FEATURES, Feature, IMPLIED, INCOMPAT_CLONES, INCOMPAT_DEFAULT,
     INCOMPAT_METADATA_QUOTAS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_REQUIRED,
     INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
 };
 use outrider_core::format::super_block::Super;
+use outrider_util::command;
 use std::path::Path;
 
 /// The required features, under the number of the release whose format first had them all. The set

@@ -14,7 +14,7 @@ use super::encode::Numbering;
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
 use crate::sys::saved;
-use outrider_api::command;
+use outrider_util::command;
 use rustix::cmsg_space;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};

@@ -1,9 +1,9 @@
 //! Log lines for corrupt, unreadable or lost file data, at most [`LINES_MAX`] a minute.
 
-use outrider_api::command;
 use outrider_core::client::op::checksums::Mismatch;
 use outrider_core::format::Ino;
 use outrider_hal::{Instant, IoError};
+use outrider_util::command;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::time::Duration;

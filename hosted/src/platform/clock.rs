@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use outrider_api::polling::Polling;
+pub use outrider_util::polling::Polling;
 
 static PAUSED_NANOS: AtomicU64 = AtomicU64::new(0);
 

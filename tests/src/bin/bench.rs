@@ -28,7 +28,7 @@ const ALL: &[Bench] = &[("block-open", block_open), ("costs", costs), (CROWD, cr
 const CROWD: &str = "crowd";
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let wanted: Vec<String> = std::env::args().skip(1).collect();
     if let Some(unknown) = wanted.iter().find(|name| ALL.iter().all(|(known, _)| known != *name)) {
         let known: Vec<_> = ALL.iter().map(|(name, _)| *name).collect();

@@ -18,7 +18,7 @@ use std::process::{Command, ExitCode};
 const FAILED: u8 = 125;
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let words: Vec<String> = std::env::args().skip(1).collect();
     ExitCode::from(run(&words).unwrap_or_else(|error| {
         eprintln!("faulty: {error}");

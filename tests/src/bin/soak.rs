@@ -67,7 +67,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     match soak(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

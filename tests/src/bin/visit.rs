@@ -45,7 +45,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const READ: Duration = Duration::from_millis(1);
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let mut words: Vec<String> = std::env::args().skip(1).collect();
     let wait = words.first().is_some_and(|word| word == "--wait");
     if wait {

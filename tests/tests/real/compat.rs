@@ -32,7 +32,7 @@ use std::sync::Mutex;
 static VOLUME: Mutex<()> = Mutex::new(());
 
 fn volumes() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("volumes")
+    Path::new(tests_dir!()).join("volumes")
 }
 
 /// Unpacks an image.

@@ -1,6 +1,13 @@
 //! Tests of the real program on this machine's kernel, with processes, sockets and mounts. They
 //! spend most of their time waiting.
 
+/// The path of the folder `tests`.
+macro_rules! tests_dir {
+    () => {
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../..")
+    };
+}
+
 #[path = "../common/beside.rs"]
 mod beside;
 #[path = "../common/faulty_device.rs"]

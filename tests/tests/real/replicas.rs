@@ -18,7 +18,7 @@ use std::time::Instant;
 
 const SYNC: &str = "$O replica sync replica -- $O replica serve one";
 const CREATE: &str = "$O replica sync replica --create -- $O replica serve one";
-const READERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/independent");
+const READERS: &str = concat!(tests_dir!(), "/independent");
 
 /// A volume whose file `a` is a copy of `good`, and its replica.
 fn site() -> Option<Site> {

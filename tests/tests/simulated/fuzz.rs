@@ -45,8 +45,8 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
+use outrider_direct::{Device, Error, Memory};
 use outrider_hosted::mount::exports::request::{Command, DiskRequest};
-use outrider_repair::{Device, Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::tree;

@@ -67,11 +67,13 @@ const CRATES: &[(&str, &[&str])] = &[
     ("unikernel", &["hal", "core"]),
     ("unikernel/decoder", &[]),
     ("hosted/direct", &["hal", "core"]),
+    ("hosted/util", &[]),
     ("hosted/api", &["core"]),
-    ("hosted/archive", &["api", "cluster"]),
-    ("hosted/csi", &["core", "api", "hosted", "cluster"]),
-    ("hosted", &["hal", "core", "repair", "api", "cluster"]),
-    ("tests", &["hal", "core", "repair", "api", "hosted", "cluster"]),
+    ("hosted/archive", &["api", "util", "cluster"]),
+    ("hosted/csi", &["core", "api", "util", "hosted", "cluster"]),
+    ("hosted", &["hal", "core", "direct", "api", "util", "cluster"]),
+    ("tests", &["hal", "core", "direct", "api", "util", "hosted", "cluster"]),
+    ("tests/tests/real", &["hal", "core", "direct", "api", "util", "hosted", "cluster", "tests"]),
     ("tests/cluster", &[]),
     ("tests/tidy", &[]),
     ("xtask", &["cluster"]),
@@ -363,7 +365,7 @@ impl File<'_> {
         }
         if self.path.starts_with("hosted/") {
             for line in commands::unquoted(text).into_iter().filter(|line| *line <= lines) {
-                self.find(line, "a value in a command must be quoted; use outrider_api::command!");
+                self.find(line, "a value in a command must be quoted; use outrider_util::command!");
             }
         }
         if self.member() == "core" && self.path.starts_with("core/src/") {
@@ -447,11 +449,7 @@ impl File<'_> {
 
 /// The name of the crate in a folder, without `outrider-`.
 fn crate_name(folder: &str) -> &str {
-    match folder {
-        // A released package keeps its name.
-        "hosted/direct" => "repair",
-        _ => folder.rsplit('/').next().unwrap_or(folder),
-    }
+    folder.rsplit('/').next().unwrap_or(folder)
 }
 
 /// The words of a line: identifiers and keywords.

@@ -12,7 +12,7 @@ use super::Server;
 use super::uploads::Uploads;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
-use outrider_api::text;
+use outrider_util::text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -10,8 +10,8 @@ use crate::ledger::Retention;
 use crate::prune::{Request, prune};
 use crate::snapshots;
 use indicatif::HumanBytes;
-use outrider_api::plural::plural;
-use outrider_api::time_units;
+use outrider_util::plural::plural;
+use outrider_util::time_units;
 use std::io::{IsTerminal, Write, stderr, stdin};
 use std::time::{Duration, SystemTime};
 

@@ -3,7 +3,8 @@
 use crate::error::Result;
 use crate::messages::CapacityRange;
 use crate::volume::claims::{Record, Settings};
-use outrider_api::{BLOCK_BYTES, time_units};
+use outrider_api::BLOCK_BYTES;
+use outrider_util::time_units;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;

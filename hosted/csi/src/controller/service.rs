@@ -20,7 +20,7 @@ use crate::volume::id::{Kind, Name, Source, Tree};
 use crate::volume::jobs::{self, Job, Request, Requester, Stage};
 use crate::volume::trash::Trash;
 use crate::volume::{Mounted, temporary};
-use outrider_api::polling::Polling;
+use outrider_util::polling::Polling;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use crate::error::{Context, Result};
 use crate::volume::claims::{LOST_OWNER, Record};
-use outrider_api::escape::plain;
 use outrider_hosted::table::{column_widths, table};
+use outrider_util::escape::plain;
 use std::io::Write;
 
 /// The column that is aligned to the right.

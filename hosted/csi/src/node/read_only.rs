@@ -7,8 +7,8 @@ use crate::error::Result;
 use crate::process::{POLL_INTERVAL, output, outrider};
 use crate::state::State;
 use crate::volume::Mounted;
-use outrider_api::polling::Polling;
 use outrider_hosted::sys::log;
+use outrider_util::polling::Polling;
 use std::time::Duration;
 use tonic::Status;
 

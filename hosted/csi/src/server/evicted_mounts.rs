@@ -5,7 +5,7 @@ use super::pod::{Pod, Warnings};
 use crate::error::{ErrorLog, Result};
 use crate::process::report;
 use crate::reports::ClusterStatus;
-use outrider_api::command;
+use outrider_util::command;
 use std::time::Duration;
 use tonic::Status;
 

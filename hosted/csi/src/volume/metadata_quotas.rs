@@ -4,8 +4,8 @@ use super::mounted::Mounted;
 use crate::error::{Context, Result};
 use crate::metrics::METADATA_UNLIMITED;
 use crate::process::{output, outrider};
-use outrider_api::command;
 use outrider_hosted::sys::log;
+use outrider_util::command;
 use std::sync::Once;
 
 /// Completed when this process has logged a failure to enable the feature.

@@ -17,7 +17,6 @@
 //!   limit but that of the project that it is about, so a command may stop after any of them.
 
 use crate::size;
-use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::{
@@ -26,6 +25,7 @@ use outrider_api::quota::place::{
 use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::{BLOCK_BYTES, Ino};
+use outrider_util::plural::plural;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks and inodes. As a limit, 0 means none.

@@ -19,7 +19,6 @@ use crate::volume::device::reservation::{device_error, find_volume, open_host, v
 use crate::volume::exclusive::offline::Unproven;
 use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::tune::{Overrides, Unused};
-use outrider_api::command;
 use outrider_core::format::settings::{SWITCH_PREEMPT_TESTED, Settings};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::ReservationKey;
@@ -28,6 +27,7 @@ use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::reservation::{Error, LinuxHost, Reservation};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log::warn;
+use outrider_util::command;
 use std::path::Path;
 use std::time::Duration;
 

@@ -6,11 +6,11 @@ use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::{is_ready, now_s, show_time};
 use crate::failure::Failure;
 use crate::output;
-use outrider_api::escape::plain;
 use outrider_core::format::ClientId;
 use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot, SnapshotName};
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_hosted::sys::log;
+use outrider_util::escape::plain;
 
 /// The holds as of one moment.
 pub(crate) struct Holds {

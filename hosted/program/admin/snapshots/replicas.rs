@@ -13,7 +13,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::references::{Hold, SharedExtent};
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
 
 /// Of a larger table of shared extents, this many records are taken as a sample.
 const RECORDS_MAX: usize = 50_000;

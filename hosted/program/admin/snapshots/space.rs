@@ -16,7 +16,7 @@ use outrider_core::format::references::SharedExtent;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
 use outrider_core::store::reserves::Floors;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
 use std::collections::BTreeMap;
 use std::ops::Range;
 

@@ -3,11 +3,11 @@
 use super::remark::{Level, Remark};
 use crate::daemon::fence::is_program;
 use crate::health::fstab::{Entry, unmounted};
-use outrider_api::command;
 use outrider_hosted::platform::pause;
 use outrider_hosted::sys::host::machine_id_in;
 use outrider_hosted::sys::kernel::Kernel;
 use outrider_hosted::sys::mountinfo::MountEntry;
+use outrider_util::command;
 use rustix::fs::{Access, access};
 use std::fs;
 use std::os::unix::fs::FileTypeExt;

@@ -4,12 +4,12 @@ use super::facts::{Facts, FencingProgram};
 use super::remark::{Level, Remark};
 use super::reports::{Printed, Program, Reservations, Status, parse};
 use crate::health::conditions::Severity;
-use outrider_api::command;
 use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use outrider_hosted::platform::layers::{Hazard, OPAQUE_REMEDY, REMEDY};
 use outrider_hosted::sys::escape::plain;
+use outrider_util::command;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The remarks on one volume.

@@ -19,9 +19,9 @@ mod header;
 
 use super::names::{check_limitable, parse_account, parse_blocks, parse_inodes};
 use header::{Columns, Splitter};
-use outrider_api::text::decode;
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
+use outrider_util::text::decode;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;

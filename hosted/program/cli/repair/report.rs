@@ -6,13 +6,13 @@
 //! * JSON and the list have the exact bytes of every path.
 
 use crate::volume::closed;
-use outrider_api::command;
-use outrider_api::plural::{agreeing, plural};
 use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
+use outrider_direct::Error;
+use outrider_direct::repair::report::{AffectedFile, Gap, Note, Outcome, Report};
 use outrider_hosted::sys::escape::{plain, plain_lines};
-use outrider_repair::Error;
-use outrider_repair::repair::report::{AffectedFile, Gap, Note, Outcome, Report};
+use outrider_util::command;
+use outrider_util::plural::{agreeing, plural};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -262,7 +262,7 @@ mod tests {
     use super::{Plan, restore_list};
     use outrider_core::format::Ino;
     use outrider_core::format::item::FileKind;
-    use outrider_repair::repair::report::{AffectedFile, Change, Gap, Outcome, Report};
+    use outrider_direct::repair::report::{AffectedFile, Change, Gap, Outcome, Report};
     use serde_json::{Value, json};
     use std::path::Path;
 

@@ -12,8 +12,8 @@
 use crate::failure::Failure;
 use crate::size;
 use clap::Args;
+use outrider_direct::replica::Error;
 use outrider_hosted::platform::clock::Polling;
-use outrider_repair::replica::Error;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::pipe::fcntl_setpipe_size;

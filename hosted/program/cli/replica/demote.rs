@@ -24,10 +24,10 @@ use outrider_core::format::key::{Key, Zone};
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::quorum::ManualFence;
+use outrider_direct::read::walk::Tree;
+use outrider_direct::replica::{Listing, Replica, is_only_read};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::read::walk::Tree;
-use outrider_repair::replica::{Listing, Replica, is_only_read};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

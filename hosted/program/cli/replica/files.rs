@@ -6,9 +6,9 @@ use crate::volume::metadata::lookups::Lookups;
 use crate::volume::metadata::paths::first_path;
 use crate::volume::metadata::reader::Volume;
 use outrider_core::format::super_block::Super;
+use outrider_direct::read::walk::Tree;
+use outrider_direct::replica::Files;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::read::walk::Tree;
-use outrider_repair::replica::Files;
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -20,16 +20,16 @@ use crate::volume::offline::replica::{Found, Locked, claim, explain, find, no_re
 use crate::volume::random::random;
 use crate::volume::servers::slot_writer::record_names;
 use clap::Args;
-use outrider_api::plural::plural;
 use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Changes;
+use outrider_direct::Overlay;
+use outrider_direct::repair::report::Report;
+use outrider_direct::replica::{Error, Promotion, Replica, plan_promotion, promote};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::Overlay;
-use outrider_repair::repair::report::Report;
-use outrider_repair::replica::{Error, Promotion, Replica, plan_promotion, promote};
+use outrider_util::plural::plural;
 use std::cell::RefCell;
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -98,7 +98,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     check_twins(options, &found, &promotion)?;
 
     // The decision about losses is made below, after they have been shown.
-    let inputs = outrider_repair::Options {
+    let inputs = outrider_direct::Options {
         accepts_unreadable: true,
         accepts_full: true,
         drops_corrupt_snapshots: true,
@@ -189,7 +189,7 @@ fn accept(options: &Options, found: &Found, report: &Report) -> Result<(), Failu
     output::put((live + files.text()).as_bytes())?;
 
     if report.missing_blocks > 0 {
-        let what = outrider_repair::Error::TooFull { missing: report.missing_blocks };
+        let what = outrider_direct::Error::TooFull { missing: report.missing_blocks };
         log::warn(&format!("{what}; delete snapshots, or enlarge it with outrider resize"));
     }
     if !options.accept_loss && found.bad_data.all().contains(&BadRange::MORE_FILES) {

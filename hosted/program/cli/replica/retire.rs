@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::output;
 use crate::volume::metadata::reader::Volume;
 use clap::Args;
-use outrider_api::plural::plural;
+use outrider_util::plural::plural;
 use std::path::PathBuf;
 
 /// Give up a replica: delete its snapshots on the source, and forget it there.

@@ -23,10 +23,10 @@ use clap::Args;
 use outrider_core::format::health_block::{KnownReplica, ReplicaProgress};
 use outrider_core::format::replica::{REPLICA_NAME_BYTES_MAX, is_replica_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_direct::replica::{Listing, Served, Server, SourceAdmin};
+use outrider_direct::{Device, Retrying};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::log;
-use outrider_repair::replica::{Listing, Served, Server, SourceAdmin};
-use outrider_repair::{Device, Retrying};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::pipe::fcntl_setpipe_size;
 use std::fs::File;
@@ -227,7 +227,7 @@ impl Served for Source<'_> {
     fn device(&mut self) -> Result<&mut dyn Device, String> {
         match self.device.as_mut().filter(|device| !device.is_down()) {
             Some(device) => Ok(device),
-            None => Err(format!("{}; see its system log", outrider_repair::Error::Outage)),
+            None => Err(format!("{}; see its system log", outrider_direct::Error::Outage)),
         }
     }
 }

@@ -4,8 +4,8 @@ use crate::admin::snapshots::now_s;
 use crate::failure::Failure;
 use crate::progress::Progress;
 use crate::volume::random::random;
+use outrider_direct::replica::Host;
 use outrider_hosted::sys::log;
-use outrider_repair::replica::Host;
 use std::hash::{BuildHasher, RandomState};
 
 pub(super) struct Terminal {
@@ -33,7 +33,7 @@ impl Host for Terminal {
         self.last_number as u32
     }
 
-    fn on_progress(&mut self, step: outrider_repair::Progress) {
+    fn on_progress(&mut self, step: outrider_direct::Progress) {
         self.progress.show_transfer(step);
     }
 

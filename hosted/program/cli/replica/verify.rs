@@ -10,12 +10,12 @@ use crate::volume::offline::replica::{Locked, claim, explain, no_replica};
 use crate::volume::random::random;
 use crate::{output, size};
 use clap::Args;
-use outrider_api::plural::plural;
+use outrider_direct::Retrying;
+use outrider_direct::replica::{Difference, Fix, Remote, Replica, Verified, VerifyOptions};
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::Retrying;
-use outrider_repair::replica::{Difference, Fix, Remote, Replica, Verified, VerifyOptions};
+use outrider_util::plural::plural;
 use serde_json::json;
 
 const CORRECTED: u8 = 1;

@@ -7,11 +7,11 @@ use crate::cli::freeze::parse_timeout;
 use crate::failure::Failure;
 use crate::volume::random::random;
 use clap::Args;
-use outrider_api::command;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::DIRECTORY_NAME;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::timed_call::with_timeout;
+use outrider_util::command;
 use std::path::PathBuf;
 use std::time::Duration;
 

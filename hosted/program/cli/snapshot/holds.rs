@@ -12,12 +12,12 @@ use crate::admin::snapshots::holds::{Holds, kept_for, narrow, show_hold};
 use crate::admin::snapshots::requests::Snapshots;
 use crate::admin::snapshots::{missing, now_s};
 use crate::failure::Failure;
-use outrider_api::command;
-use outrider_api::time_units;
 use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
 use outrider_hosted::sys::log;
+use outrider_util::command;
+use outrider_util::time_units;
 use std::path::Path;
 
 /// Parses the length of a hold, in seconds.

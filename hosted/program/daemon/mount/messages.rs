@@ -2,11 +2,11 @@
 
 use super::status::Status;
 use crate::failure::Failure;
-use outrider_api::command;
 use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Mount;
 use outrider_hosted::sys::mountinfo::{ForeignProcess, foreign_users, mounts};
+use outrider_util::command;
 use std::net::SocketAddr;
 use std::path::Path;
 

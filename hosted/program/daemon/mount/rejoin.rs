@@ -9,13 +9,13 @@ use super::losses::Losses;
 use super::status::Status;
 use super::{NodeHandle, setup};
 use crate::failure::Failure;
-use outrider_api::command;
 use outrider_core::client::node::{MountConfig, MountState};
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::{MountNode, NewClient};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::fault::{self, IncidentKind};
 use outrider_hosted::sys::log;
+use outrider_util::command;
 use std::path::Path;
 use std::time::Duration;
 

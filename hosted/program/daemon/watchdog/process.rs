@@ -2,8 +2,6 @@
 
 use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
 use super::restart::Restart;
-use outrider_api::command;
-use outrider_api::shell::Words;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::{Connection, SpareConnection, remove_loop_device};
 use outrider_hosted::platform::async_writes::WriteProbe;
@@ -12,6 +10,8 @@ use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::Signals;
+use outrider_util::command;
+use outrider_util::shell::Words;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;

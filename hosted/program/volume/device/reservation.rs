@@ -9,7 +9,6 @@
 
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
-use outrider_api::command;
 use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Duty, Mode};
@@ -19,6 +18,7 @@ use outrider_hosted::platform::write_barrier::WriteBarrier;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
+use outrider_util::command;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -9,8 +9,8 @@
 
 use crate::failure::Failure;
 use crate::volume::device::unreadable_blocks::GivenUp;
+use outrider_direct::{Device, OUTAGE_MAX, Retrying};
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
-use outrider_repair::{Device, OUTAGE_MAX, Retrying};
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;

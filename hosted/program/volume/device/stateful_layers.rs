@@ -20,9 +20,9 @@ use outrider_core::format::records::{ClientKey, ClientPart, ClientRecord, Client
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::mutant;
+use outrider_direct::read::walk::Tree;
 use outrider_hosted::platform::layers::{Hazard, hazards};
 use outrider_hosted::sys::host::machine;
-use outrider_repair::read::walk::Tree;
 use std::path::Path;
 
 /// The node that is about to start.

@@ -26,12 +26,12 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::quorum::ManualFence;
 use outrider_core::tune::{Obstacle, stopped_record};
+use outrider_direct::Survey;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{
     FileLock, SlotLock, has_hardware_id, lock_in_file, machine, show_id,
 };
 use outrider_hosted::sys::mountinfo::mounts;
-use outrider_repair::Survey;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 

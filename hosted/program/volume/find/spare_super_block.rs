@@ -21,8 +21,8 @@ use outrider_core::format::layout::{
 use outrider_core::format::records::BlockKey;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::super_block::{Super, SuperBlock, Unverified};
+use outrider_direct::read::walk::Tree;
 use outrider_hal::{Block, BlockNo};
-use outrider_repair::read::walk::Tree;
 use zerocopy::FromBytes;
 
 /// Number of blocks after the last free extent that are searched: 64 MiB.

@@ -5,7 +5,7 @@ use crate::volume::metadata::reader::{Volume, whole};
 use outrider_core::format::file_set::FileRanges;
 use outrider_core::format::records::{ClientKey, ClientPart};
 use outrider_core::format::root::Root;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
 use std::collections::BTreeMap;
 
 /// The first and last inode of each range, by client id.

@@ -19,7 +19,7 @@ use outrider_core::format::root::Root;
 use outrider_core::format::run_faults::verify_run;
 use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
-use outrider_repair::read::walk::Tree;
+use outrider_direct::read::walk::Tree;
 use std::collections::BTreeMap;
 use std::fmt;
 

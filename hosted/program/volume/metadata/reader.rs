@@ -25,7 +25,7 @@ use outrider_core::format::slot_copies::{LostSlots, SlotCopies, is_intact};
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
-use outrider_repair::read::walk::{Place, Tree, Walk};
+use outrider_direct::read::walk::{Place, Tree, Walk};
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::Path;

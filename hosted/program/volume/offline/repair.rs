@@ -1,4 +1,4 @@
-//! What `outrider-repair` needs on Linux: an offline device, a scratch file, and messages.
+//! What `outrider-direct` needs on Linux: an offline device, a scratch file, and messages.
 //!
 //! # Invariants
 //!
@@ -17,10 +17,10 @@ use crate::volume::random::random;
 use outrider_core::format::item::Time;
 use outrider_core::format::super_block::{Super, SuperError};
 use outrider_core::quorum::ManualFence;
+use outrider_direct::{Error, Options, survey};
 use outrider_hal::BlockNo;
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::log;
-use outrider_repair::{Error, Options, survey};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};

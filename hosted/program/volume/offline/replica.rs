@@ -1,4 +1,4 @@
-//! What the replicas of `outrider-repair` need on Linux: a locked device, an owner, and messages.
+//! What the replicas of `outrider-direct` need on Linux: a locked device, an owner, and messages.
 //!
 //! # Invariants
 //!
@@ -14,15 +14,15 @@ use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::find::whole_device::replica_bytes;
 use crate::volume::offline::repair;
 use crate::volume::random::random;
-use outrider_api::command;
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::ManualFence;
+use outrider_direct::replica::{Error, Files, Listing, Owner, Replica, State};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{is_local_file, machine};
-use outrider_repair::replica::{Error, Files, Listing, Owner, Replica, State};
+use outrider_util::command;
 use std::fs::File;
 use std::path::Path;
 
@@ -146,7 +146,7 @@ pub(crate) fn claim(
 
 /// The message for an error on the replica at `path`, with the remedy.
 pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
-    use outrider_repair::Error::{Flush, ReadBack, Super, Write};
+    use outrider_direct::Error::{Flush, ReadBack, Super, Write};
     let remedy = match error {
         Error::Pipe(_) | Error::Deleted => "run the command again",
         Error::Malformed(_) => {

@@ -28,10 +28,10 @@ use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::node::OnDevice;
 use outrider_core::quorum::{ManualFence, folded_voters};
 use outrider_core::tune::{Tune, may_be_reused};
+use outrider_direct::{Device, Enabled, Overlay, Progress, Retrying};
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, IoError};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::{Device, Enabled, Overlay, Progress, Retrying};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::slice::from_ref;
@@ -118,7 +118,7 @@ impl<'a> Unused<'a> {
         let (mut store, inputs) = (scratch_file()?, repair::options()?);
         let mut scratch = Overlay::new(&mut store);
         let enabled =
-            outrider_repair::enable_redundancy(&mut self.device, &mut scratch, &inputs, progress);
+            outrider_direct::enable_redundancy(&mut self.device, &mut scratch, &inputs, progress);
         self.device.interruption(self.path).map_or(Ok(()), Err)?;
         let enabled = enabled.map_err(|error| explain(self.path, &error))?;
         repair::warn_of_avoided(self.path, &enabled.avoided);

@@ -18,11 +18,11 @@ use outrider_core::node::{More, OnDevice};
 use outrider_core::quorum::{
     Config, Identity, Notice, Refusal, Role, Slots, Timing, Voter, VoterBlocks, slot_address,
 };
+use outrider_direct::{Device, Retrying};
 use outrider_hal::{Block, BlockRequest, Clock, Completion};
 use outrider_hosted::platform::clock::{BootClock, Polling};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::waiting::Waiting;
-use outrider_repair::{Device, Retrying};
 use std::path::Path;
 use std::slice::from_ref;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 use super::reader_pause::Busy;
 use super::sync_page::hides_syncfs;
 use super::{Device, Replies};
-use outrider_api::polling::Polling;
+use outrider_util::polling::Polling;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{Sender, channel};

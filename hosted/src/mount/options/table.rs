@@ -4,11 +4,11 @@ use super::{MountOptions, no_server, unquoted};
 use crate::mount::rejoin::RejoinPolicy;
 use crate::sys::log::Level;
 use crate::{duration, size};
-use outrider_api::metrics_http::parse_address;
 use outrider_core::client::fs::{ShownSnapshots, SyncPolicy};
 use outrider_core::format::Ino;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::snapshots::InoKind;
+use outrider_util::metrics_http::parse_address;
 use std::time::Duration;
 
 /// A mount option, with its opposite and its other names.

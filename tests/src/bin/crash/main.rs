@@ -21,7 +21,7 @@ use outrider_tests::crash::workload::{WorkloadOp, all};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let options = Options::parse();
     #[cfg(debug_assertions)]
     if let Some(name) = &options.mutant {

@@ -107,7 +107,7 @@ fn main() -> ExitCode {
         };
         outrider_tests::scenario::features::add_to_all(feature.bit);
     }
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     if let Some(name) = &options.script {
         return run_script(name);
     }

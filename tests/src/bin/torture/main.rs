@@ -22,7 +22,7 @@ enum Role {
 }
 
 fn main() -> ExitCode {
-    outrider_api::panics::abort_on_panic();
+    outrider_util::panics::abort_on_panic();
     let outcome = match Role::parse() {
         Role::Soak(options) => soak::run(&options).map_err(String::from),
         Role::Agent { dir, sockets } => {

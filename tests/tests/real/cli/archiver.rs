@@ -44,7 +44,7 @@ pub(super) fn run_test_of(script: &str, test: &str) {
     let Some(_can_mount) = Volume::empty() else { return };
     build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());
-    python.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script));
+    python.arg("-B").arg(Path::new(tests_dir!()).join("scripts").join(script));
     python.env("HOSTS", build("hosts"));
     let output = python.arg(test).env("OUTRIDER", program()).env("TMPDIR", dir.path()).output();
     let output = output.unwrap();

@@ -57,7 +57,7 @@ fn generator_orders_an_agent_after_its_mounts() {
     for (name, text) in settings {
         fs::write(dir.path().join(format!("{name}.conf")), text).unwrap();
     }
-    let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../xtask/packaging");
+    let packaging = Path::new(tests_dir!()).join("../xtask/packaging");
     let mut generator = Command::new(packaging.join("outrider-archive-generator"));
     generator.arg(dir.path()).env("OUTRIDER_ARCHIVE_SETTINGS", dir.path());
     assert!(generator.status().unwrap().success());

@@ -45,7 +45,7 @@ pub(super) fn read(copy: &Path, at: PathBuf) -> Mount {
 }
 
 fn script(name: &str, at: &Path) -> String {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("volumes").join(name);
+    let script = Path::new(tests_dir!()).join("volumes").join(name);
     let output = Command::new("python3").arg(script).arg(at).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -188,7 +188,7 @@ fn habits_of_other_tools_are_accepted_or_get_the_right_command() {
 #[test]
 fn generators_protect_the_backslashes_of_escaped_names() {
     let dir = tempfile::tempdir().unwrap();
-    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+    let packaging = concat!(tests_dir!(), "/../xtask/packaging");
     let script = format!(
         r"echo IMAGE=/a >'a\x2db.conf'
         export OUTRIDER_ARCHIVE_SETTINGS=. OUTRIDER_EXPORT_SETTINGS=.
@@ -205,7 +205,7 @@ fn generator_orders_the_scrub_after_all_outrider_mounts() {
         return skip("systemd");
     }
     let dir = tempfile::tempdir().unwrap();
-    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+    let packaging = concat!(tests_dir!(), "/../xtask/packaging");
     let script =
         format!("OUTRIDER_SCRUB_ETC=. '{packaging}/outrider-scrub-generator' . && cat *.d/*");
     assert_eq!(sh(dir.path(), &script), "[Unit]\n");
@@ -225,7 +225,7 @@ fn generator_reads_carriage_returns_and_warns_of_trailing_comments() {
         return skip("systemd");
     }
     fs::write(dir.join("a.conf"), "MOUNT=\"/data\" # main\rTARGET='/disk #2'\r").unwrap();
-    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+    let packaging = concat!(tests_dir!(), "/../xtask/packaging");
     let run =
         format!("OUTRIDER_ARCHIVE_SETTINGS=. '{packaging}/outrider-archive-generator' . 2>&1");
     let said = sh(dir, &run);

@@ -423,7 +423,7 @@ fn closed_output_pipe_is_no_error() {
 
 /// Runs the independent reader. Prints a skip note and returns `None` without Python.
 fn independent(dir: &Path, name: &str) -> Option<Output> {
-    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let reader = concat!(tests_dir!(), "/independent/read_volume.py");
     match Command::new("python3").arg(reader).arg(name).current_dir(dir).output() {
         Ok(output) => Some(output),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

@@ -103,7 +103,7 @@ fn programs_wait_for_offline_data() {
         return;
     }
     Volume::on_two_hosts(|here, there| {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/offline.py");
+        let script = Path::new(tests_dir!()).join("scripts/offline.py");
         let mut python = Command::new("python3");
         python.arg("-B").arg(script).args([program(), here, there]);
         let output =

@@ -128,7 +128,7 @@ fn full_volume_grows_under_two_mounts() {
 }
 
 pub(crate) fn assert_second_reader_agrees(volume: &Volume, bytes: u64) {
-    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let reader = concat!(tests_dir!(), "/independent/read_volume.py");
     let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let read: Value = serde_json::from_slice(&output.stdout).unwrap();

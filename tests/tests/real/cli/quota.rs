@@ -52,7 +52,7 @@ fn with_volume(work: impl FnOnce(&Volume, &Path, &Path)) {
     two.stop();
     server.stop();
     volume.check();
-    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let reader = concat!(tests_dir!(), "/independent/read_volume.py");
     let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }

@@ -104,7 +104,7 @@ fn tags_of_one_mount_are_found_on_another_and_in_a_snapshot() {
     server.stop();
 
     volume.check();
-    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let reader = concat!(tests_dir!(), "/independent/read_volume.py");
     let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let items = compare(&["print"], &volume.device(), &["items"]).to_string();

@@ -206,7 +206,7 @@ fn top_fits_80_columns_and_restores_the_terminal() {
     until("both have names", || {
         Some(shown(TOP, &volume.device())).filter(|page| names.iter().all(|it| page.contains(it)))
     });
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/top_terminal.py");
+    let script = concat!(tests_dir!(), "/scripts/top_terminal.py");
     let page = text(Command::new("python3").arg(script).arg(program()).arg(volume.device()));
     assert!(page.lines().all(|line| line.len() <= 80), "{page}");
     assert!(["LEADER", "\nip-10-0-12-101 ", "-x7k2 "].iter().all(|it| page.contains(it)), "{page}");

@@ -234,7 +234,7 @@ fn mount_reports_stat_counters_and_locks() {
     let locks = locks["locks"].as_array().unwrap();
     assert!(locks.iter().any(|lock| lock["kind"] == "inodes" && lock["mode"] == "write"));
     assert_eq!(output_of(&["locks"], &at).lines().count(), locks.len());
-    let foreign = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let foreign = Path::new(tests_dir!());
     for args in [&["counters"][..], &["stat"], &["locks"], &["walk-inodes", "data_seq", "0", "1"]] {
         assert!(refusal(args, foreign).contains("not in a mounted Outrider volume"));
     }

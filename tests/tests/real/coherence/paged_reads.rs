@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 fn start(case: &str, hosts: [&Path; 2]) -> Process {
     let mut python = Command::new("python3");
-    python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/paged_reads.py"));
+    python.arg(Path::new(tests_dir!()).join("scripts/paged_reads.py"));
     python.arg(program()).args(hosts).arg(case);
     Process::start(python.stdin(Stdio::piped()).stdout(Stdio::null()))
 }

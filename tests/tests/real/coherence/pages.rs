@@ -18,7 +18,7 @@ use std::{io, thread};
 /// Runs cases of `pages.py`. Each race lasts `seconds`.
 fn start(hosts: [&Path; 2], seconds: &str, cases: &[&str]) -> Process {
     let mut python = Command::new("python3");
-    python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/pages.py"));
+    python.arg(Path::new(tests_dir!()).join("scripts/pages.py"));
     Process::start(python.args(hosts).arg(seconds).args(cases).stdout(Stdio::null()))
 }
 

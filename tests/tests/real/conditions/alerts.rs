@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::{env, fs};
 
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/alerts.yaml");
+const RULES: &str = concat!(tests_dir!(), "/../docs/reference/alerts.yaml");
 
 /// The time between two samples, and between two evaluations.
 const INTERVAL_MINUTES: u32 = 5;

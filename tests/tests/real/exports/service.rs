@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+const PACKAGING: &str = concat!(tests_dir!(), "/../xtask/packaging");
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

@@ -158,7 +158,7 @@ await /run/lock/held; boot; refused
     }
     let mut command = unshared("sh");
     command.args(["-exc", SCENARIO, "sh"]).arg(program());
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging/run-image"));
+    command.arg(concat!(tests_dir!(), "/../xtask/packaging/run-image"));
     command.args(STRANGER);
     command.envs([("SLOT", "0"), ("ADDRESS", "127.0.0.1/8"), ("VOLUME", device.name())]);
     let output = command.env("RUNTIME_DIRECTORY", volume.at("run")).output().unwrap();

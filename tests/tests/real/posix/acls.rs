@@ -40,7 +40,7 @@ fn can_read(user: u32, file: &Path) -> bool {
 /// Runs a script in a new directory, and returns its output lines.
 fn work(script: &str, at: &Path, numbers: &[u32]) -> Vec<String> {
     fs::create_dir(at).unwrap();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script);
+    let script = Path::new(tests_dir!()).join("scripts").join(script);
     let mut python = Command::new("python3");
     python.arg(script).arg(at).args(numbers.iter().map(u32::to_string));
     let output = python.output().unwrap();

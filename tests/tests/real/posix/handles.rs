@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 
 fn handles<const N: usize>(args: [&OsStr; N]) -> String {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/handles.py");
+    let script = Path::new(tests_dir!()).join("scripts/handles.py");
     let output = Command::new("python3").arg(script).args(args).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim_end().to_owned()

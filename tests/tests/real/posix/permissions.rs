@@ -54,7 +54,7 @@ fn user_cannot_change_an_entry_that_another_host_has_just_made() {
     }
     Volume::on_two_hosts(|here, there| {
         chmod(here.parent().unwrap(), 0o755);
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/permissions.py");
+        let script = Path::new(tests_dir!()).join("scripts/permissions.py");
         for case in ["create", "unlink", "rmdir", "replace", "exchange", "reparent"] {
             fs::create_dir(there.join(case)).unwrap();
             let mut python = Command::new("python3");

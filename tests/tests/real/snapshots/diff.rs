@@ -44,7 +44,7 @@ fn diff_of_a_deep_tree_does_not_keep_its_paths_in_memory() {
 #[test]
 fn rsync_of_the_manual_keeps_a_copy_equal() {
     let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/snapshot_diff.py");
+    let script = concat!(tests_dir!(), "/scripts/snapshot_diff.py");
     site.sh(&format!("OUTRIDER=$O python3 -B '{script}' model one copy 1 8"));
     site.finish();
 }

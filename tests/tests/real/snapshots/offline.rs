@@ -20,7 +20,7 @@ fn repair_drops_only_the_lost_snapshot_and_the_other_stays_usable() {
         sync one; $O check --snapshots volume; $O scrub --rate 1G volume");
     let volume = site.finish();
     let run = |script: &str| sh(volume.dir(), &format!("set -e; {script}"));
-    let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
+    let reader = concat!(tests_dir!(), "/independent/read_volume.py");
     run(&format!("python3 {reader} volume"));
     let printed: Value = serde_json::from_str(&run("$O print --json volume alloc")).unwrap();
     let node = &printed["alloc"]["snapshots"][1]["manifest"]["blkno"];

@@ -126,7 +126,7 @@ fn uncommented(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::section;
-    use outrider_api::text::decode;
+    use outrider_util::text::decode;
 
     const CLEAN: &str = "[profile a]\nregion = north\nkey = #s;=:\n";
 

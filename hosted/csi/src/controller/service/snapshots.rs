@@ -11,7 +11,7 @@ use crate::process::POLL_INTERVAL;
 use crate::volume::id::{Name, Tree};
 use crate::volume::jobs::{self, Job, Request, Requester, Stage};
 use crate::volume::{snapshots, temporary};
-use outrider_api::polling::Polling;
+use outrider_util::polling::Polling;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 

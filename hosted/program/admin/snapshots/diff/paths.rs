@@ -9,7 +9,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::Ino;
 use outrider_core::format::item::{Dirent, FileKind};
 use outrider_core::format::key::{ItemKey, Key};
-use outrider_repair::read::manifest::Manifest;
+use outrider_direct::read::manifest::Manifest;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 pub(crate) struct Paths<'a> {

@@ -22,11 +22,11 @@ use crate::sys::log::warn;
 use crate::sys::procfs::Process;
 use crate::sys::threads::processor_time;
 use nix::unistd::{Pid, getpgid};
-use outrider_api::polling::Polling;
 use outrider_core::client::op::{Handle, Op, OpError, Request, RequestId};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::{ClientId, Ino};
+use outrider_util::polling::Polling;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::item::{Dirent, FileKind};
 use outrider_core::format::key::ItemKey;
 use outrider_core::format::run::{Items, Value};
-use outrider_repair::repair::report::{Change, Gap, Outcome, Report};
+use outrider_direct::repair::report::{Change, Gap, Outcome, Report};
 use outrider_tests::crash::parts::{Part, Place};
 use std::collections::BTreeSet;
 

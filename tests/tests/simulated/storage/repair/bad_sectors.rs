@@ -5,7 +5,7 @@ use super::io_errors::{is_clean_with, require, volumes};
 use outrider_core::format::head::HEAD_BLKNOS;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::{Block, BlockNo};
-use outrider_repair::{Error, Memory, Overlay, salvage};
+use outrider_direct::{Error, Memory, Overlay, salvage};
 use outrider_tests::crash::workload::BaseVolume;
 use outrider_tests::fixtures::volumes::{Draft, Tree};
 use outrider_tests::sim::cluster::volume::{formatted_without_redundancy, volume};

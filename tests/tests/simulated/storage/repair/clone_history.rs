@@ -8,7 +8,7 @@ use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_DEFAULT, INCOMPA
 use outrider_core::format::super_block::Super;
 use outrider_core::lsm::picker::Policy;
 use outrider_core::server::ServerLimits;
-use outrider_repair::repair::report::NoteKind;
+use outrider_direct::repair::report::NoteKind;
 use outrider_tests::check::image::check;
 use outrider_tests::crash::parts::{Part, parts};
 use outrider_tests::crash::volume::{MountedImage, Tree, read_tree};

@@ -7,7 +7,7 @@ use outrider_core::format::BlockNo;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{Mapping, Written};
 use outrider_core::format::references::SharedExtent;
-use outrider_repair::repair::report::Outcome;
+use outrider_direct::repair::report::Outcome;
 use outrider_tests::fixtures::volumes::{CLONED, Draft, Layout, Tree, root_at};
 use outrider_tests::sim::disk_image::DiskImage;
 

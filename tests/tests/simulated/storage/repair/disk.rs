@@ -8,11 +8,11 @@ use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::root::Root;
 use outrider_core::format::run::{Items, Value};
 use outrider_core::format::{Block, BlockNo};
-use outrider_hal::IoError;
-use outrider_repair::repair::report::Report;
-use outrider_repair::{
+use outrider_direct::repair::report::Report;
+use outrider_direct::{
     Device, Enabled, Error, Memory, Options, Overlay, Undo, enable_redundancy, plan, repair, revert,
 };
+use outrider_hal::IoError;
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Recording;
 use outrider_tests::sim::cluster::volume::volume;

@@ -4,7 +4,7 @@ use super::disk::Disk;
 use super::several_blocks::served;
 use outrider_core::client::op::FallocateMode;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_repair::Error;
+use outrider_direct::Error;
 use outrider_tests::crash::volume::MountedImage;
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};

@@ -3,7 +3,7 @@
 use super::disk::{Disk, root, spoiled};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::super_block::Super;
-use outrider_repair::repair::report::{NoteKind, Report};
+use outrider_direct::repair::report::{NoteKind, Report};
 use outrider_tests::crash::recovery::tree;
 use outrider_tests::crash::volume::{MountedImage, Tree, read_tree};
 use outrider_tests::fixtures::journals;

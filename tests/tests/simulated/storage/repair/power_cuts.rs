@@ -10,7 +10,7 @@ use outrider_core::format::item::Mapping;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
 use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::{Block, BlockNo};
-use outrider_repair::{Device, Enabled, Error, Memory};
+use outrider_direct::{Device, Enabled, Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::recovery::{record, tree};
 use outrider_tests::crash::workload::BaseVolume;

@@ -8,7 +8,7 @@ use outrider_core::format::item::{FileExtent, Mapping, Written};
 use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
-use outrider_repair::Error;
+use outrider_direct::Error;
 use outrider_tests::fixtures::volumes::{
     CLONED, CheckRunner, Draft, HELD_DATA, HELD_RUN, Layout, Tree, root_at,
 };

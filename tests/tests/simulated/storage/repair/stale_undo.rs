@@ -3,7 +3,7 @@
 use super::disk::{Disk, differences, root, spoiled, wiped};
 use super::several_blocks::{Reused, create, served};
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
-use outrider_repair::{Error, Memory};
+use outrider_direct::{Error, Memory};
 use outrider_tests::sim::cluster::volume::{formatted, formatted_without_redundancy};
 use outrider_tests::sim::disk_image::DiskImage;
 

@@ -12,7 +12,7 @@ use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::super_block::Changes;
 use outrider_core::format::{BlockNo, Ino};
-use outrider_repair::{Error, Memory};
+use outrider_direct::{Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::Step;
 use outrider_tests::crash::parts::{Part, Place, parts};

@@ -9,7 +9,7 @@ use super::super::repair::disk::{Disk, spoiled};
 use super::site::{Outcome, Site, admin_state, require};
 use super::source::data;
 use outrider_core::format::{Block, Ino};
-use outrider_repair::replica::{Fix, Start, SyncOptions, VerifyOptions};
+use outrider_direct::replica::{Fix, Start, SyncOptions, VerifyOptions};
 use outrider_tests::scenario::scripted::snapshots::history::History;
 use outrider_tests::sim::cluster::volume::volume;
 use outrider_tests::sim::rng::Rng;

@@ -9,7 +9,7 @@ use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
-use outrider_repair::replica::{
+use outrider_direct::replica::{
     Difference, Error, Files, Fix, Start, SyncOptions, Verified, VerifyOptions,
 };
 use std::assert_matches;

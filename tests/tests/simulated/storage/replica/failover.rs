@@ -6,11 +6,11 @@ use super::source::Source;
 use super::updates::rebase;
 use outrider_core::format::snapshots::HOLD_FOREVER_S;
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use outrider_repair::repair::report::Report;
-use outrider_repair::replica::{
+use outrider_direct::repair::report::Report;
+use outrider_direct::replica::{
     Error, Replica, Served, SourceAdmin, SyncOptions, plan_promotion, promote,
 };
-use outrider_repair::{Memory, Options, Overlay};
+use outrider_direct::{Memory, Options, Overlay};
 use outrider_tests::scenario::scripted::snapshots::history::History;
 use outrider_tests::sim::disk_image::DiskImage;
 use std::assert_matches;

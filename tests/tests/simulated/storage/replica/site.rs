@@ -8,12 +8,12 @@ use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, quorum::Slot};
-use outrider_repair::repair::report::Report;
-use outrider_repair::replica::{
+use outrider_direct::repair::report::Report;
+use outrider_direct::replica::{
     Error, Host, Listing, Owner, Promotion, Remote, Replica, State, SyncOptions, Synced, Verified,
     VerifyOptions, promote,
 };
-use outrider_repair::{Device, Memory, Options, Overlay, Progress};
+use outrider_direct::{Device, Memory, Options, Overlay, Progress};
 use outrider_tests::check::checksums::scrub;
 use outrider_tests::check::image::check;
 use outrider_tests::scenario::scripted::snapshots::history::History;

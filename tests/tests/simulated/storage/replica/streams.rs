@@ -5,7 +5,7 @@ use super::source::Source;
 use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::{Block, BlockNo};
-use outrider_repair::replica::{BODY_BYTES_MAX, Error, Server, SyncOptions};
+use outrider_direct::replica::{BODY_BYTES_MAX, Error, Server, SyncOptions};
 use outrider_tests::sim::cluster::volume::volume;
 use std::assert_matches;
 use std::rc::Rc;
