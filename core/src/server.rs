@@ -235,7 +235,7 @@ impl<'m> Server<'m> {
             true => cluster.features,
             false => cluster.features & !FEATURE_LARGE_LOCK_TABLES,
         };
-        // An old program is refused only after it has proved who it is: see `refuse_old_program`.
+        // An old program is refused only after it has proved the key: see `refuse_old_program`.
         let server = config.identity.incarnation;
         let cluster = Cluster { server, features, features_required: 0, ..cluster };
         let sessions = ServerSessionsConfig { cluster, timing: config.net };

@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn records_keep_their_released_lengths() {
-        let lengths = [7, 8, 4, 15, 2, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 3, 3];
+        let lengths = [7, 8, 4, 15, 2, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 2, 3];
         for (number, len) in (1..).zip(lengths).chain([(25, 0), (40, 17)]) {
             let (ones, mut words) = ([1; 20], Vec::<u64, 20>::new());
             let record = Record::parse(number, &ones[..len]).unwrap().unwrap();

@@ -55,6 +55,8 @@ pub(crate) fn change(
     target.check_served()?;
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
+    features::require(&target.device, &volume)?;
+
     let mut change =
         Change { reader: &reader, volume: &volume, before: None, progress: Progress::Nothing };
     let _waiting = Waiting::on(format!("the leader of {} to confirm the change", reader.name()));

@@ -34,6 +34,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let target = Target::find(&options.path)?;
     let reader = DeviceReader::open(&target.device)?;
     let (volume, name) = (reader.volume()?, reader.name());
+    features::require(&target.device, &volume)?;
     let found = *volume.settings();
     let wanted = features::with_implied(wanted, found.features);
     let Changed { before, after } = match is_online {

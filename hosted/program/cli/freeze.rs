@@ -208,7 +208,7 @@ impl Freezer {
 
     fn judge(&self, token: u64, was_frozen: bool, report: &FreezeReport) -> Verdict {
         Err(match report.result {
-            // Both mean that it has held until some thaw, which may be an earlier attempt of this one.
+            // Both mean that it has held until some thaw, perhaps an earlier try of this one.
             FreezeResult::Done | FreezeResult::Interrupted if token == 0 => match was_frozen {
                 true => return Ok(()),
                 false => "the volume was already thawed".to_owned(),

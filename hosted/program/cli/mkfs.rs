@@ -81,7 +81,7 @@ pub(crate) struct Options {
     #[arg(long)]
     no_redundancy: bool,
     /// Add or omit features, from left to right: NAME adds one, ^NAME omits one, and `none` omits
-    /// all optional ones. outrider --version lists them; every host must support those of the volume.
+    /// all optional ones. outrider --version lists them; every host must support the volume's.
     #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = Choice::parse)]
     features: Vec<Choice>,

@@ -141,6 +141,10 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     };
     let why = match (&answer, &leader) {
         (Err(_), _) if let Err(given) = reader.volume_to_use() => given.what,
+        (Err(why), Some(_)) if *why == connection::server_too_old() => why.clone(),
+        (Err(_), None) if super_block.needs_conversion() => {
+            features::unconverted(&target.device).what
+        }
         (Err(why), Some(leader)) if !is_down(leader) => {
             format!("the server at {} is not responding: {why}", leader.endpoint)
         }

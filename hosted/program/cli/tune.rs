@@ -91,8 +91,8 @@ pub(crate) struct Options {
     /// Without it, the server image must precede the volume in the boot order. Give this option
     /// alone. The volume may be in use.
     #[arg(long, conflicts_with_all = [
-        "voters", "label", "clients", "lease_ms", "recovery_ms", "io_lifetime_ms", "acls",
-        "journals", "quotas", "redundancy", "features", "forget_commits", "reopen", "fenced",
+        "voters", "label", "clients", "lease_ms", "recovery_ms", "io_lifetime_ms", "quotas",
+        "redundancy", "features", "forget_commits", "reopen", "fenced",
     ])]
     boot_sector: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.

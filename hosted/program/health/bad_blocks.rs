@@ -107,8 +107,8 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
     })
 }
 
-/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: the volume
-/// may be older than its admin block.
+/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: the
+/// volume may be older than its admin block.
 pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let stored_ms = observations.stored.scrubbed_ms;
     let last_ms = answer.bad_blocks.scrubbed_ms().unwrap_or(0).max(stored_ms);

@@ -491,7 +491,7 @@ impl DeviceReader {
     /// The foreign format on a device that has no valid primary super block.
     pub(crate) fn foreign_format(&self) -> Option<&'static str> {
         self.foreign_label()
-            .or_else(|| self.signature().ok()?.filter(|it| existing_data::is_foreign(it)))
+            .or_else(|| self.signature().ok()?.filter(|found| existing_data::is_foreign(found)))
     }
 
     fn reformatted(&self, what: &str) -> Failure {
@@ -508,7 +508,7 @@ impl DeviceReader {
     fn no_volume(&self, corrupt: Option<Corruption>) -> Failure {
         let name = &self.name;
         let is_ours = self.has_remains()
-            || self.signature().is_ok_and(|it| it.is_some_and(existing_data::is_ours));
+            || self.signature().is_ok_and(|found| found.is_some_and(existing_data::is_ours));
         let (foreign, unreadable) = (self.foreign_format(), self.check_all_read(None).err());
         Failure::new(match (unreadable, corrupt, foreign) {
             (_, None, Some(what)) => format!(

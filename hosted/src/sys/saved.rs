@@ -9,8 +9,8 @@
 //! # Invariants
 //!
 //! * A field's name is its key, and never changes.
-//! * A missing key is an error, unless the release before omits it. A plain `Option` may be missing; one
-//!   with `Option::deserialize` may only be null.
+//! * A missing key is an error, unless the release before omits it. A plain `Option` may be
+//!   missing; one with `Option::deserialize` may only be null.
 //! * Unknown keys are ignored. So a key can be added without a new [`VERSION`] if ignoring it is
 //!   harmless, and needs a default that means what that release did.
 //! * A release reads the [`VERSION`] of the one before. It writes a higher one, so that no mount is

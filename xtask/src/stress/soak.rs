@@ -85,7 +85,8 @@ fn command(tools: &Tools, options: &Options) -> Result<Command, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new("the soak needs root"));
     }
-    let (torture, has_guests) = (build_test_program("torture")?, hosts != "processes");
+    let torture = build_test_program("torture")?;
+    let has_guests = hosts != "processes";
     // In a network namespace of its own, it has no route out.
     let mut command = Command::new("unshare");
     command.arg("--net").arg(torture).arg("soak");

@@ -179,8 +179,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Whether this is a `.snapshots` in which the caller may enter private snapshots, now or later.
-    /// A service caches the mode, so it must not change with the first of them.
+    /// Whether this is a `.snapshots` in which the caller may enter private snapshots, now or
+    /// later. A service caches the mode, so it must not change with the first of them.
     pub(super) fn leads_to_private_view(&self, ino: Ino) -> Result<bool, Stop> {
         mutant!(PrivacyNotInMode => return Ok(false));
         let is_views = matches!(self.kind_of(ino), InoKind::Views(_));

@@ -11,6 +11,7 @@ use crate::client::items::key::key_bytes;
 use crate::client::op::{
     Answer, Caller, NameBuf, NewMode, NewNode, Op, OpError, Request, RequestId,
 };
+use crate::file_locks::{ClientOp, LeaderOp, Message};
 use crate::format::item::Time;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
@@ -21,8 +22,8 @@ use crate::format::super_block::tests::identity;
 use crate::format::super_block::{LEASE_MS_MIN, Super, recovery_ms_min};
 use crate::format::wire::greeting::{Greeting, Machine};
 use crate::format::wire::message::{
-    ClientRequest, LockNotify, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
-    ServerAnswer, ServerRequest, Statfs, TransactionDone,
+    ClientRequest, FileLockList, LockNotify, ManifestRoot, Outcome, PoolPart, PoolPartRecord,
+    PoolParts, RootNow, ServerAnswer, ServerRequest, Statfs, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Ino, Seq, Term};
@@ -298,6 +299,7 @@ impl Rig {
             Some(error) => Outcome::Failed(error, None),
             None => Outcome::Done(answer),
         };
+        let done;
         let answer = match self.sessions.head(session) {
             Some(Incoming::Request(ClientRequest::Root)) => {
                 let (seq_stable, seq_open) = (Seq(0), Seq(5));
@@ -334,6 +336,15 @@ impl Rig {
                     }
                 }
                 Outcome::Done(ServerAnswer::LockRequest)
+            }
+            Some(Incoming::Request(ClientRequest::FileLocks(list))) => {
+                let report = Message::<ClientOp>::parse(&list.records()[0]).unwrap();
+                assert_eq!((list.records().len(), report.what), (1, ClientOp::Reported));
+                done = [Message { what: LeaderOp::Done, request: 0, lock: report.lock }.emit()];
+                Outcome::Done(ServerAnswer::FileLocks(FileLockList::new(&done).unwrap()))
+            }
+            Some(Incoming::Request(ClientRequest::ReportTrouble(_))) => {
+                Outcome::Done(ServerAnswer::ReportTrouble)
             }
             Some(Incoming::Answer(..)) => {
                 let ticket = self.sessions.take(self.now, session).unwrap();

@@ -160,7 +160,7 @@ fn missing_required_feature_is_refused() {
 #[test]
 fn common_version_and_features_are_negotiated() {
     let server = Cluster { version_max: 3, features: 0b110, features_required: 0b10, ..cluster() };
-    let client = Cluster { version_max: 2, features: 0b011, ..cluster() };
+    let client = Cluster { version_max: 2, features: 0b011, features_required: 0, ..cluster() };
     with_nodes(server, [client_config(client, 1)], |server, [client]| {
         greet(server, client, StreamId(1), admit_nine);
         assert!(client.is_up());

@@ -177,6 +177,22 @@ mod tests {
     }
 
     #[test]
+    fn quoted_field_stays_as_it_is() {
+        for (line, path) in [
+            ("project \"/a\u{3000}b\tc\" 1G 7", "/a\u{3000}b\tc"),
+            ("project, \"/a,b\", 1G, 7", "/a,b"),
+            ("project; \"/a; \"\"b\"\"\" ;1G;7", "/a; \"b\""),
+            ("name, kind, inodes, bytes, comment\n/a, project, 7, 1G, \"Smith, Ann\"", "/a"),
+        ] {
+            let project = |found: &str| {
+                assert_eq!(found, path);
+                Ok(Subject::Account(Account::project(5)))
+            };
+            assert_eq!(parse(line.as_bytes(), &project).map(|lines| lines.len()), Ok(1), "{line}");
+        }
+    }
+
+    #[test]
     fn cells_between_single_tabs_stay_in_their_columns() {
         for row in ["user,1500,,25000,4711", "user,7,1G,5,two words", "project,/a b,1G,5"] {
             let commas = format!("kind,name,bytes,inodes,comment\n{row}\n");
@@ -219,6 +235,7 @@ mod tests {
             ("kind,name,inodes", "each of"),
             ("kind,name,bytes,inodes,bytes", "each of"),
             ("# kind name inodes bytes", "remove the #"),
+            ("# kind name files size", "may mean another order"),
             ("#N/A,user,1G,7", "correct that cell"),
             ("user,5,,7", "not a size"),
             ("user 5 1G 1,000", "not a number of inodes"),

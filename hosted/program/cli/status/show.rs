@@ -66,6 +66,10 @@ pub(super) fn page(
     if !lacking.is_empty() {
         let _ = writeln!(text, "A new volume would also have: {}", lacking.join(", "));
     }
+    if volume.needs_conversion() {
+        let advice = features::unconverted(Path::new(observations.device)).what;
+        let _ = writeln!(text, "{}", plain(advice.as_bytes()));
+    }
     text.push('\n');
 
     let answer = observations.leader.ok();
@@ -78,6 +82,7 @@ pub(super) fn page(
                 let time = duration(Duration::from_millis(answer.status.leading_ms));
                 format!("leader for {time}")
             }
+            (None, Some(_), SlotState::Running) => "elected, but gave no status".to_owned(),
             (.., SlotState::New) => "never started".to_owned(),
             (.., SlotState::Stopped) => "shut down".to_owned(),
             (.., SlotState::Running) if observations.unreachable.contains(&voter.slot) => {

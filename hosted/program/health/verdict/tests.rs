@@ -231,6 +231,7 @@ fn lock_recovery_is_down() {
     let mut answer = answer();
     answer.clients[1].flags = ClientStatusRecord::RECOVERING;
     answer.clients[1].awaited_ms = 12_000.into();
+    answer.health.limit_ms = answer.health.recovery_ms;
     let words = ["client 5 on this host", "unresponsive", "evicted in 12 s"];
     assert_verdict(&of(&answer), State::Down, &words);
 }

@@ -153,7 +153,7 @@ impl CrashState {
         self.with(|table| table.set(Key::Listing(handle), record));
     }
 
-    /// Records who has opened a directory, which may lock it without a request. `None` removes it.
+    /// Records the opener of a directory, which may lock it without a request. `None` removes it.
     pub(in crate::mount) fn set_directory(&self, handle: Handle, opener: Option<Record>) {
         self.with(|table| table.set(Key::Directory(handle), opener));
     }

@@ -52,8 +52,8 @@ pub struct FoundMarker {
 }
 
 impl FoundMarker {
-    /// Finds and locks the marker of a mount. `None` if the daemon has exited, is hidden from this
-    /// process, or is too old to have one.
+    /// Finds and locks the marker of a mount. `None` if the daemon has exited, or is hidden from
+    /// this process.
     #[must_use]
     pub fn find(mount: &MountEntry) -> Option<FoundMarker> {
         if !is_own_namespace() {

@@ -489,7 +489,8 @@ fn request_waiting_for_a_slot_is_killable() {
 #[test]
 fn transfer_waiting_for_the_lease_can_be_aborted() {
     let Some(rig) = rig() else { return };
-    let (front_end, content) = (&rig.front_end, vec![7; 1 << 20]);
+    let front_end = &rig.front_end;
+    let content = vec![7; 1 << 20];
     fs::write(rig.path("f"), &content).unwrap();
     let start = |operands: &[&str]| {
         let before = counters(&rig)["sink.transfers"];

@@ -147,7 +147,8 @@ fn large_directories_and_attributes_are_complete() {
 fn two_mounts_show_one_tree() {
     Volume::on_two_hosts(|one, two| {
         for round in 0..20 {
-            let (name, other) = (format!("file{round}"), format!("moved{round}"));
+            let name = format!("file{round}");
+            let other = format!("moved{round}");
             let text = format!("round {round}").repeat(300);
             fs::write(one.join(&name), &text).unwrap();
             assert!(fs::read_to_string(two.join(&name)).unwrap() == text);

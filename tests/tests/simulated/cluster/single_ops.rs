@@ -105,6 +105,7 @@ fn sync_write_is_durable_when_it_returns() {
 
     // The commit takes longer than the second after which a signal takes effect.
     let id = begin(&on, &write(file, 0, 9000, Some(SyncScope::All)), &[7; 9000]);
+    on.until("the write has a transfer", |at| at.transfers() > 0);
     partition(&on, 1300 * MILLI);
     wait(&on, 50 * MILLI);
     on.interrupt(id);

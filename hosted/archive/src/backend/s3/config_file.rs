@@ -51,8 +51,11 @@ fn parse(text: &str) -> Result<Vec<(String, Settings)>, String> {
     parser.set_multiline(true);
     // A secret may contain a comment's character.
     parser.set_inline_comment_symbols(Some(&[]));
-    let sections = parser.read(text.to_owned())?.into_iter();
-    Ok(sections.map(|(title, settings)| (title, Vec::from_iter(settings))).collect())
+    let sections = parser.read(text.to_owned()).map_err(|error| {
+        let line = error.split(':').next().unwrap_or_default();
+        format!("{line}: expected a section or NAME = VALUE; correct or remove it")
+    })?;
+    Ok(sections.into_iter().map(|(title, settings)| (title, Vec::from_iter(settings))).collect())
 }
 
 /// A setting, and then those that are nested in it. The error is the name of an unclear one.
@@ -60,7 +63,8 @@ fn unfold(name: &str, value: Option<String>) -> Result<Vec<(String, String)>, St
     let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     let value = value.filter(|_| is_name).ok_or(name)?;
     let (first, nested) = value.split_once('\n').unwrap_or((&value, ""));
-    let (lower_name, first) = (name.to_ascii_lowercase(), bare(first));
+    let lower_name = name.to_ascii_lowercase();
+    let first = bare(first);
     let is_foreign = first.is_empty() && lower_name != "s3";
     let is_command = lower_name == "credential_process";
 
@@ -171,10 +175,10 @@ mod tests {
 
     #[test]
     fn unclear_line_is_refused_by_its_number_alone() {
-        for text in
-            ["\nkey = secret", "[b]\n[a", "[b]\na]", "[a]\nsecret", "[a]\nurl http://secret"]
-        {
+        let unnamed = ["\nkey = secret", "[a]\n= secret", "[a]\nsecret", "[a]\nurl http://secret"];
+        for text in unnamed.into_iter().chain(["[b]\n[a", "[b]\na]"]) {
             let error = section(text, "a").unwrap_err();
+            assert!(error.ends_with("correct or remove it"), "{error}");
             assert!(error.starts_with("line 2:") && !error.contains("secret"), "{error}");
         }
     }

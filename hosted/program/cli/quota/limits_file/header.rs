@@ -44,7 +44,7 @@ impl Splitter {
 
     fn split(&mut self, line: &str, separator: Separator) -> Vec<String> {
         let is_spaced = separator == Separator::Space;
-        let line = if is_spaced { &line.replace(char::is_whitespace, " ") } else { line };
+        let line = with_plain_spacing(line, is_spaced);
         let reader = &mut self.0[separator as usize];
         let mut bytes = vec![0; line.len() + 1];
         let mut ends = vec![0; line.len() + 1];
@@ -57,9 +57,28 @@ impl Splitter {
         let ends = &ends[..count + last];
         let fields = [0].iter().chain(ends).zip(ends).map(|(start, end)| &bytes[*start..*end]);
         let fields = fields.filter(|field| !is_spaced || !field.is_empty());
-        // After a comma and a space, a quote is part of the field.
-        fields.map(|field| String::from_utf8_lossy(field).trim().trim_matches('"').into()).collect()
+        fields.map(|field| String::from_utf8_lossy(field).trim().into()).collect()
     }
+}
+
+/// A line as the parser needs it: one kind of white space if that separates the fields, and
+/// otherwise no blank before an opening quote. What is inside quotes stays as it is.
+fn with_plain_spacing(line: &str, is_spaced: bool) -> String {
+    let plain = |(index, part): (usize, &str)| match index % 2 == 1 {
+        true => part.to_owned(),
+        false if is_spaced => part.replace(char::is_whitespace, " "),
+        false => part.trim_end_matches(' ').to_owned(),
+    };
+    Vec::from_iter(line.split('"').enumerate().map(plain)).join("\"")
+}
+
+/// Whether a comment looks like a header, whatever its further titles are.
+fn has_form_of_header(text: &str) -> bool {
+    let is_separator = |c: char| c.is_whitespace() || matches!(c, ',' | ';');
+    let words = Vec::from_iter(text.split(is_separator).filter(|word| !word.is_empty()));
+    let begins_usually =
+        words.iter().zip(&TITLES[..2]).all(|(word, title)| word.eq_ignore_ascii_case(title));
+    begins_usually && matches!(words.len(), 4 | 5)
 }
 
 /// The layout of the lines.
@@ -121,6 +140,9 @@ impl Columns {
         match text.and_then(|text| Columns::of_header(splitter, text)) {
             Some(Ok(named)) if named.positions != self.positions => {
                 Err("a comment cannot reorder the columns; remove the # or the line".to_owned())
+            }
+            Some(Err(why)) if text.is_some_and(has_form_of_header) => {
+                Err(format!("this comment may mean another order of the columns: {why}"))
             }
             Some(_) | None => Ok(()),
         }

@@ -91,7 +91,8 @@ impl Play {
                 let all =
                     [NewNode::Regular, NewNode::Fifo, NewNode::Socket, NewNode::CharDevice(9)];
                 let node = *self.rng.pick(&all).unwrap();
-                let (dir, name) = (self.dir(mount), self.name());
+                let dir = self.dir(mount);
+                let name = self.name();
                 Op::Mknod { dir, name, mode: self.mode(), node }
             }
             10..=12 => Op::Mkdir { dir: self.dir(mount), name: self.name(), mode: self.mode() },
@@ -99,7 +100,9 @@ impl Play {
                 Op::Tmpfile { dir: self.dir(mount), mode: self.mode() }
             }
             13..=15 => {
-                let (dir, name, mode) = (self.dir(mount), self.name(), self.mode());
+                let dir = self.dir(mount);
+                let name = self.name();
+                let mode = self.mode();
                 let exclusive = self.rng.chance(Chance::EVEN);
                 let truncate = self.rng.one_in(8);
                 Op::Create { dir, name, mode, how: self.how(truncate), exclusive }
@@ -114,7 +117,8 @@ impl Play {
                     RenameMode::Exchange,
                 ];
                 let mode = *self.rng.pick(&all).unwrap();
-                let (dir, name) = (self.dir(mount), self.name());
+                let dir = self.dir(mount);
+                let name = self.name();
                 Op::Rename { dir, name, to_dir: self.dir(mount), to_name: self.name(), mode }
             }
             22 => Op::Link { ino: self.any(mount), dir: self.dir(mount), name: self.name() },
@@ -123,7 +127,8 @@ impl Play {
                 let Some(open) = self.open_of(mount, true) else {
                     return (Op::Getattr { ino: ROOT }, Vec::new());
                 };
-                let (from, plus) = (self.rng.below(8), self.rng.chance(Chance::EVEN));
+                let from = self.rng.below(8);
+                let plus = self.rng.chance(Chance::EVEN);
                 Op::Readdir {
                     ino: open.ino,
                     handle: open.handle,
@@ -151,7 +156,8 @@ impl Play {
     }
 
     fn xattr_op(&mut self, mount: usize) -> (Op, Vec<u8>) {
-        let (ino, name) = (self.any(mount), self.xattr_name());
+        let ino = self.any(mount);
+        let name = self.xattr_name();
         match self.rng.below(4) {
             0 => (Op::Removexattr { ino, name }, Vec::new()),
             1 => (Op::Getxattr { ino, name }, Vec::new()),
@@ -202,8 +208,8 @@ impl Play {
                     3 => WriteAt::Mapped(at),
                     _ => WriteAt::Offset(at),
                 };
-                let (clear_setid, sync) =
-                    (self.rng.chance(Chance::EVEN), self.rng.chance(Chance(200_000)));
+                let clear_setid = self.rng.chance(Chance::EVEN);
+                let sync = self.rng.chance(Chance(200_000));
                 let sync = sync.then_some(SyncScope::All);
                 return Some((Op::Write { ino, handle, at, len, clear_setid, sync }, data));
             }
