@@ -12,7 +12,6 @@ use core::net::SocketAddr;
 use core::time::Duration;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
-use outrider_core::format::super_block::Super;
 use outrider_hal::{Clock, Endpoint};
 use outrider_unikernel::net::{Lease, LeaseEvent, Stack};
 use outrider_unikernel::options::Options;
@@ -61,7 +60,6 @@ pub(super) fn choose(
     options: &Options,
     given: Option<Slot>,
     lease: Option<Lease>,
-    volume: &Super,
     addresses: &Addresses,
 ) -> (Slot, Address) {
     let own =

@@ -51,10 +51,11 @@ pub(super) fn build(
     let (options, mut clock) = (&platform.options, settle_clock(platform.clock));
     let ask_dhcp = || address::ask_dhcp(options, &mut network, &mut clock);
     let lease = options.addresses.is_empty().then(ask_dhcp);
-    let (slot, address) = address::choose(options, slot, lease, &volume, &addresses);
+    let (slot, address) = address::choose(options, slot, lease, &addresses);
     let config = ServerConfig { slot, address: Some(address), ..config };
     let before = arena.bytes_used();
-    let mut server = carve(&mut arena, &sizes, &config);
+    let mut carved = Server::carve(&mut arena, &sizes.server, &config);
+    let server = carved.as_mut().unwrap_or_else(|error| refuse_start(error, config.slot));
     log(&config, &sizes, arena.bytes_used() - before);
     server.tracer().attach(arena.slice(TRACE_RECORDS, |_| None).expect(MEASURED));
     server.set_trace_filter(clock.now(), options.trace_filter());
@@ -64,6 +65,7 @@ pub(super) fn build(
     let keeper =
         ReservationKey::of(config.identity.host).and_then(|key| Keeper::start(&mut disk, key));
     let restores = Restores::start(network.device_mut(), &mut disk);
+    let Ok(server) = carved else { unreachable!("an error was refused") };
     let mut pump = Pump::new(server, disk, network, clock, pump_limits(&sizes), &mut arena);
     serve(pump.as_mut().expect(MEASURED), &mut Services::new(volume, keeper, restores, exporter))
 }
@@ -81,7 +83,9 @@ fn fit(config: &ServerConfig, has_metrics: bool, free: usize) -> Result<Sizes, u
     let measure = |sizes: &Sizes| {
         let mut arena = Arena::measuring();
         let network = sizes.net.measure(&mut arena);
-        carve(&mut arena, sizes, config);
+        if let Err(error) = &Server::carve(&mut arena, &sizes.server, config) {
+            refuse_start(error, config.slot);
+        }
         let pump = MachinePump::<Server<'static>>::measure(&pump_limits(sizes), &mut arena);
         network.and(pump).map_or(usize::MAX, |()| arena.bytes_used() + fixed)
     };
@@ -98,16 +102,15 @@ fn refuse_memory(volume: &Super, least: usize, free: usize) -> ! {
     )
 }
 
-fn carve(arena: &mut Arena<'static>, sizes: &Sizes, config: &ServerConfig) -> Server<'static> {
-    match Server::carve(arena, &sizes.server, config) {
-        Ok(server) => server,
-        Err(StartError::Memory) => refuse!("not enough memory for the volume's limits"),
-        Err(StartError::Voter(error)) => refuse!("cannot serve in slot {}: {error}", config.slot),
-        Err(StartError::Unconverted) => {
+fn refuse_start(error: &StartError, slot: Slot) -> ! {
+    match error {
+        StartError::Memory => refuse!("not enough memory for the volume's limits"),
+        StartError::Voter(error) => refuse!("cannot serve in slot {slot}: {error}"),
+        StartError::Unconverted => {
             refuse!("the volume {CONVERSION_ADVICE} outrider tune -O 0.2 DEVICE")
         }
-        Err(StartError::ReadOnly) => refuse!("the volume has features that this server lacks"),
-        Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error}"),
+        StartError::ReadOnly => refuse!("the volume has features that this server lacks"),
+        StartError::Limits(error) => refuse!("the volume's limits can't be met: {error}"),
     }
 }
 

@@ -114,10 +114,10 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn check_protection(&self, inode: &Inode, set: &SetAttr) -> Result<(), Stop> {
-        if set.protection.is_some_and(|new| new != inode.protection) {
-            if !self.is_capable(Capability::LinuxImmutable)? {
-                return Err(OpError::NotPermitted.into());
-            }
+        if set.protection.is_some_and(|new| new != inode.protection)
+            && !self.is_capable(Capability::LinuxImmutable)?
+        {
+            return Err(OpError::NotPermitted.into());
         }
         if set.size.is_some() || set.permissions.is_some() || changes_owner(set) {
             return Ok(may_alter(inode)?);
