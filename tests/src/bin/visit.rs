@@ -14,7 +14,8 @@
 //! * All attempts are the same client, with the same nonce and session.
 
 use outrider_core::arena::{Arena, REGION_ALIGN};
-use outrider_core::format::layout::SUPER_BLKNO;
+use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
+use outrider_core::format::quorum::{self, Incarnation, Slot};
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
@@ -68,8 +69,7 @@ fn run(words: &[String], wait: bool) -> Result<String, String> {
     let [volume, at, seconds] = words else { return Err(usage()) };
     let at: SocketAddr = at.parse().map_err(|_| usage())?;
     let timeout = Duration::from_secs(seconds.parse().map_err(|_| usage())?);
-    let volume = read_volume(Path::new(volume))?;
-    let mut visitor = Visitor::new(&volume)?;
+    let mut visitor = Visitor::new(Path::new(volume))?;
     if wait {
         let mut line = String::new();
         std::io::stdin().read_line(&mut line).map_err(|error| error.to_string())?;
@@ -99,6 +99,8 @@ fn draw<const N: usize>() -> Result<[u8; N], String> {
 }
 
 struct Visitor {
+    device: File,
+    volume: Super,
     link: ClientSession<'static>,
     start: Time,
     streams: u64,
@@ -107,12 +109,11 @@ struct Visitor {
 }
 
 impl Visitor {
-    fn new(volume: &Super) -> Result<Visitor, String> {
+    fn new(path: &Path) -> Result<Visitor, String> {
+        let volume = read_volume(path)?;
         let key = ClusterKey(volume.fields().cluster_key);
         let config = ClientSessionConfig {
-            // Only the server's address is known.
-            cluster: Cluster { features: 0, ..Cluster::new(volume.fsid(), key) }
-                .with_encryption(true),
+            cluster: Cluster::new(volume.fsid(), key).with_encryption(true),
             timing: Timing::DEFAULT,
             role: Role::Mount,
             nonce: draw()?,
@@ -133,7 +134,21 @@ impl Visitor {
         let pad = region.as_ptr().align_offset(REGION_ALIGN);
         let mut arena = Arena::new(&mut region[pad..][..bytes]).map_err(full)?;
         let link = ClientSession::carve(&mut arena, &limits, config).map_err(full)?;
-        Ok(Visitor { link, start: Time::now(), streams: 0, greeted: None, statfs: None })
+        let device = File::open(path).map_err(|error| error.to_string())?;
+        let start = Time::now();
+        Ok(Visitor { device, volume, link, start, streams: 0, greeted: None, statfs: None })
+    }
+
+    /// The incarnation of the server with the latest term, which a greeting must know.
+    fn leader(&self) -> Option<Incarnation> {
+        let read = |slot: Slot| {
+            let mut block = Box::new(Block::ZERO);
+            let offset = slot.blkno(QUORUM_BLKNO).0 * BLOCK_BYTES as u64;
+            self.device.read_exact_at(&mut block.0, offset).ok()?;
+            quorum::parse(&block, &self.volume.volume(), QUORUM_BLKNO, slot).ok()?
+        };
+        let latest = Slot::ALL.into_iter().filter_map(read).max_by_key(|record| record.held);
+        latest.map(|record| record.incarnation)
     }
 
     fn now(&self) -> Instant {
@@ -168,6 +183,7 @@ impl Visitor {
         tcp.set_nodelay(true).map_err(fail)?;
         tcp.set_read_timeout(Some(READ)).map_err(fail)?;
         tcp.set_write_timeout(Some(TRY)).map_err(fail)?;
+        self.link.set_server_incarnation(self.leader().ok_or("no server has started")?);
         self.streams += 1;
         let stream = StreamId(self.streams);
         self.link.connect(self.now(), stream, draw()?);
