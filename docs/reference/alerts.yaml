@@ -7,6 +7,11 @@ groups:
         for: 5m
       - alert: OutriderAbsent
         expr: absent(outrider_up) and absent(outrider_replica_state_timestamp_seconds)
+          or group by (uuid) (last_over_time(outrider_up[1d]))
+            unless group by (uuid) (outrider_up)
+          or group by (uuid) (last_over_time(outrider_replica_state_timestamp_seconds[1d])
+              unless on (uuid, instance) outrider_up)
+            unless group by (uuid) (outrider_replica_state_timestamp_seconds)
         for: 10m
       - alert: OutriderMountFails
         expr: outrider_mount_works == 0

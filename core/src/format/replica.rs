@@ -88,8 +88,9 @@ record! {
         source_ranges: U16,
         /// 1 if the last update came from a source that is not in use.
         was_passive: u8,
-        /// Zero.
-        reserved: [u8; 3],
+        /// When a clone of the history was last deleted for lack of space, in hours since 1970 and
+        /// little-endian; 0 if none was.
+        early_deletion_hour: [u8; 3],
         /// The blocks that files have given up since the last trim.
         freed_blocks: U64,
         /// The time of that trim, in seconds since 1970; 0 without one.

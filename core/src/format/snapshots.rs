@@ -40,6 +40,8 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub const VIEW_ALIGNMENT: u64 = 1024;
 /// The end of a hold that lasts until it is released.
 pub const HOLD_FOREVER_S: u32 = u32::MAX;
+/// The start of the names of the snapshots that a schedule creates, and lets expire.
+pub const SCHEDULED_PREFIX: &str = "auto-";
 /// The start of the names of the snapshots that the Kubernetes driver creates, and soon deletes.
 pub const TEMPORARY_PREFIX: &str = "csi-";
 

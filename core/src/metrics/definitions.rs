@@ -121,6 +121,9 @@ metrics! {
         "On a replica: whether the last update has failed";
     REPLICA_LEFT_BYTES: Gauge "outrider_replica_left_bytes"
         "On a replica: file data that the update in progress has yet to fetch";
+    REPLICA_EARLY_DELETION_TIMESTAMP_SECONDS: Gauge
+        "outrider_replica_early_deletion_timestamp_seconds"
+        "On a replica: the hour in which its history last lost a clone for lack of space, or 0";
     MOUNT_WORKS: Gauge "outrider_mount_works"
         "Whether the client is active. The label gives its state: hangs if it does not respond \
          within 2 s, and dead if its process has exited";

@@ -23,7 +23,9 @@
 //! * Only a rebase moves a replica backwards, and only a new start leaves it without a state.
 //! * A device is a volume or a replica, never both: one write of its super block changes that.
 
+mod abandon;
 mod annex;
+mod changes;
 mod checksums;
 mod disk;
 mod error;
@@ -46,10 +48,10 @@ mod verify;
 mod writer;
 
 pub use annex::SourceAdmin;
+pub use changes::UserChanges;
 pub use error::{Error, File, Files};
 pub use frame::BODY_BYTES_MAX;
 pub use host::Host;
-pub use items::is_only_read;
 pub use message::Listing;
 pub use options::{Start, SyncOptions, Synced};
 pub use promote::{Promotion, plan_promotion, promote};

@@ -41,7 +41,7 @@ pub(crate) fn collect(path: &Path) -> Result<Vec<u8>, Failure> {
     if target.mounted.is_none()
         && let Ok(Some(replica)) = find_unless_volume(path)
     {
-        return Ok(replica_metrics::render(&replica));
+        return Ok(replica_metrics::render(path, &replica));
     }
 
     let mount = target.mounted.as_deref().map(MountMetrics::query).transpose()?;

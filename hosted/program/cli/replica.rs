@@ -6,6 +6,7 @@
 mod command;
 mod demote;
 mod files;
+mod full;
 mod history;
 mod promote;
 mod retire;

@@ -40,11 +40,13 @@ use std::sync::Arc;
 use threads::Threads;
 
 mod discard;
+mod fiemap;
 mod geometry;
 mod neighbours;
 mod threads;
 
 pub use discard::discard;
+pub use fiemap::physical_ranges;
 pub use geometry::{count_blocks, discard_unit};
 
 /// Most requests queued or in flight. The writes that the barrier holds never fill the queue.

@@ -534,6 +534,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         | PromotionKeepsList
         | PromotionKeepsCursor
         | PromotionReusesNumbers
+        | LateChecksumWins
+        | DoubtYieldsToChecksum
+        | AbandonedUpdateResumes
+        | AbandonIgnoresOlderCopy
+        | RebaseDiscardsNamed
         | TrimKeepsCursor => Test("replica_mutants_are_caught"),
         RepairRootBeforeFlush => Test("repair_root_before_flush_is_caught"),
         RepairReplaysCommittedEntry => Test("replayed_committed_entry_is_caught"),

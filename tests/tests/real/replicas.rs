@@ -322,6 +322,27 @@ fn volume_that_has_grown_moves_without_loss() {
 }
 
 #[test]
+fn demotion_needs_consent_only_for_what_users_have_changed() {
+    for (change, loss) in [("", None), ("$O quota set one/dir --bytes 3M", Some("quotas have"))] {
+        let Some(site) = site() else { return };
+        site.sh(&format!(
+            "mkdir one/dir; $O quota set one/dir --bytes 2M; $O snapshot create one year-end
+            cp good one/table; dd if=good of=one/table conv=notrunc,fsync
+            cp good one/deleted; exec 4<one/deleted; rm one/deleted; {SYNC}
+            exec 4<&-; $O checksums add one/table; {change}"
+        ));
+
+        let volume = site.finish();
+        if let Some(loss) = loss {
+            let refusal = sh(volume.dir(), "! $O replica demote volume 2>&1");
+            assert!(refusal.contains(loss) && refusal.contains("lacks: year-end"), "{refusal}");
+        } else {
+            sh(volume.dir(), "$O replica demote volume");
+        }
+    }
+}
+
+#[test]
 fn block_device_needs_the_size_an_owner_and_no_twin() {
     let Some(site) = Site::new(&["-O", "snapshots"]) else { return };
     site.sh("truncate -s 128M disk; cp good one/a");

@@ -164,6 +164,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/api/src/sys.rs",
     "hosted/csi/src/node/bind.rs",
     "hosted/src/platform/disk/discard.rs",
+    "hosted/src/platform/disk/fiemap.rs",
     "hosted/src/platform/disk/geometry.rs",
     "hosted/src/sys/fitrim.rs",
     "hosted/src/platform/generation.rs",

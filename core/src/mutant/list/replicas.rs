@@ -82,6 +82,16 @@ macro_rules! with_replica_mutants {
             /// The trim of a replica leaves the update's progress, although it discards pending
             /// blocks.
             TrimKeepsCursor,
+            /// An update trusts a checksum that the replica has never verified with its own copy.
+            LateChecksumWins,
+            /// A replica forgets that a checksum is younger than a difference.
+            DoubtYieldsToChecksum,
+            /// The blocks of an abandoned update are discarded while it can still be resumed.
+            AbandonedUpdateResumes,
+            /// They are discarded while the copies of the state list different snapshots.
+            AbandonIgnoresOlderCopy,
+            /// A rebase discards a demoted volume's named snapshots without consent.
+            RebaseDiscardsNamed,
         }
     };
 }

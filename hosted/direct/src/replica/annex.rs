@@ -14,7 +14,8 @@
 //! # Invariants
 //!
 //! * An entry leaves only when its blocks are corrected, or no listed snapshot maps them in its
-//!   file.
+//!   file. A doubtful one stays for as long as further doubts may be unlisted.
+//! * No checksum ends a doubt. The source may have computed it from the bytes in question.
 
 use super::items::{Blocks, Mapped, blocks_of};
 use outrider_core::crc32c::crc32c_seeded;
@@ -75,6 +76,7 @@ pub(super) struct Annex {
     pub(super) was_passive: bool,
     pub(super) freed_blocks: u64,
     pub(super) trimmed_s: i64,
+    pub(super) early_deletion_hour: u32,
     /// The replica's own bad blocks.
     pub(super) own: BadRanges,
     pub(super) source: SourceAdmin,
@@ -94,13 +96,14 @@ fn load(records: &[BadRangeRecord]) -> BadRanges {
 
 impl Annex {
     pub(super) fn emit(&self, volume: &Volume) -> Vec<u8> {
+        let [early_deletion_hour @ .., _] = self.early_deletion_hour.to_le_bytes();
         let record = AnnexRecord {
             crc: 0.into(),
             known_era: self.known_era.0.into(),
             own_ranges: (self.own.all().len() as u16).into(),
             source_ranges: (self.source.bad_data.all().len() as u16).into(),
             was_passive: self.was_passive.into(),
-            reserved: [0; 3],
+            early_deletion_hour,
             freed_blocks: self.freed_blocks.into(),
             trimmed_s: self.trimmed_s.into(),
             schedule: self.source.schedule,
@@ -124,7 +127,9 @@ impl Annex {
         let (of_source, rest) = take(rest, record.source_ranges.get())?;
 
         let len = bytes.len() - rest.len();
+        let [low, middle, high] = record.early_deletion_hour;
         let annex = Annex {
+            early_deletion_hour: u32::from_le_bytes([low, middle, high, 0]),
             known_era: Era(record.known_era.get()),
             was_passive: record.was_passive != 0,
             freed_blocks: record.freed_blocks.get(),
@@ -138,13 +143,63 @@ impl Annex {
 
     /// Records bad blocks of a file.
     pub(super) fn add(&mut self, mapped: &Mapped, fault: Fault) {
-        self.own.insert(BadRange {
+        let new = BadRange {
             ino: mapped.ino,
             first: FileBlock(mapped.first),
             blkno: mapped.blocks.start(),
             blocks: mapped.blocks.len().try_into().unwrap_or(u32::MAX),
             fault,
-        });
+        };
+        self.own.insert(new);
+
+        // A checksum finds a corrupt range again, but nothing would recall the doubt.
+        if fault == Fault::Doubtful && !self.is_doubted(Some(new.ino), new.blkno.0) {
+            let is_full = self.own.all().contains(&BadRange::MORE_FILES);
+            let corrupt = || self.own.all().iter().filter(|entry| entry.fault == Fault::Corrupt);
+            let of_file = corrupt().find(|entry| entry.ino == new.ino);
+            if let Some(displaced) = of_file.or(corrupt().next().filter(|_| is_full)).copied() {
+                self.own.remove(&displaced);
+                self.own.insert(new);
+            }
+        }
+    }
+
+    /// Whether a block is listed as one that differs without a verdict.
+    pub(super) fn lists_doubt(&self, blkno: u64) -> bool {
+        mutant!(DoubtYieldsToChecksum => return false);
+        let has_it = |entry: &BadRange| blocks_of(entry).contains(&blkno);
+        self.own.all().iter().any(|entry| entry.fault == Fault::Doubtful && has_it(entry))
+    }
+
+    /// Whether a block of a listed snapshot may be such a one, perhaps without room in the list.
+    /// `ino` is its file, if that is known.
+    pub(super) fn is_doubted(&self, ino: Option<Ino>, blkno: u64) -> bool {
+        let is_full = self.own.all().contains(&BadRange::MORE_FILES);
+        let may_cover = |entry: &BadRange| {
+            is_full || entry.fault == Fault::More && ino.is_none_or(|ino| ino == entry.ino)
+        };
+        self.lists_doubt(blkno) || self.own.doubtful().all().iter().any(may_cover)
+    }
+
+    /// Removes the entries other than those whose blocks are still `mapped`.
+    pub(super) fn retain(&mut self, mapped: &[BadRange]) {
+        let is_full = self.own.all().contains(&BadRange::MORE_FILES);
+        let has_more =
+            |ino| mapped.iter().any(|entry| entry.fault == Fault::More && entry.ino == ino);
+
+        for entry in self.own.clone().all() {
+            let shows_doubt = entry.fault == Fault::Doubtful && (is_full || has_more(entry.ino));
+            if *entry != BadRange::MORE_FILES && !mapped.contains(entry) && !shows_doubt {
+                self.own.remove(entry);
+            }
+        }
+    }
+
+    /// Forgets that ranges have found no room, unless any that have are left.
+    pub(super) fn forget_overflow(&mut self) {
+        if self.own.all().iter().all(|entry| entry.fault == Fault::More) {
+            self.own = BadRanges::default();
+        }
     }
 
     /// Takes these blocks out of the entries whose fault `is_meant`.

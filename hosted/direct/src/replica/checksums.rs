@@ -5,7 +5,7 @@
 //! linear, so the blocks of a unit can come in any order.
 
 use super::error::Error;
-use super::items::Items;
+use super::items::{Blocks, Items};
 use crate::read::device::REQUEST_BLOCKS;
 use crate::read::diff::Lookups;
 use crate::read::manifest::Manifest;
@@ -16,6 +16,7 @@ use outrider_core::format::item::Inode;
 use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The blocks of a full batch: 256 MiB of data, in 2 MiB of memory.
@@ -62,6 +63,13 @@ impl Batch {
     /// The file of each block.
     pub(super) fn inos(&self) -> impl Iterator<Item = Ino> {
         self.parts.iter().map(|part| self.units[part.unit as usize].0)
+    }
+
+    /// Takes out the units that have any of these blocks.
+    pub(super) fn remove_units_with(&mut self, blocks: &Blocks) {
+        let parts = self.parts.iter().filter(|part| blocks.contains(&part.blkno.0));
+        let units = BTreeSet::from_iter(parts.map(|part| part.unit));
+        self.parts.retain(|part| !units.contains(&part.unit));
     }
 
     /// Reads all blocks, keeps the units that fail, and returns the blocks of the others.

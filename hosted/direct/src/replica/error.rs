@@ -103,7 +103,7 @@ pub enum Error {
     NoBase(SnapshotName),
     /// The source has none of the listed snapshots.
     NothingCommon,
-    /// A rebase would discard snapshots that are held, or have changes that the source lacks.
+    /// A rebase would discard snapshots that need consent, such as those with a hold or changes.
     WouldDiscard {
         /// Those snapshots.
         names: Vec<SnapshotName>,
@@ -180,7 +180,7 @@ impl fmt::Display for Error {
                 "the source lists bad data, so the replica keeps the state that it would discard",
             ),
             Error::WouldDiscard { names, .. } => {
-                write!(f, "the source lacks the replica's newest or held snapshots, {names:?}")
+                write!(f, "the source lacks the replica's snapshots {names:?}")
             }
             Error::InTheWay(blkno) => {
                 write!(f, "the source has reused block {blkno}, which the replica's state needs")

@@ -9,6 +9,7 @@
 //! * Blocks are cached, so a reader must not outlive a write of metadata.
 //! * Every extent that is returned lies inside the volume.
 
+use super::changes::UserChanges;
 use super::disk::Disk;
 use super::error::{Error, Files};
 use crate::read::device::{Device, read_one};
@@ -21,7 +22,7 @@ use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::block::Volume;
 use outrider_core::format::btree::Node;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FileExtent, Inode, Mapping};
+use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
@@ -78,15 +79,6 @@ impl Mapped {
     pub(super) fn positions(&self) -> Range<u64> {
         self.first..self.first + self.blocks.len()
     }
-}
-
-/// Whether the two values of an item differ only in that its inode was read.
-#[must_use]
-pub fn is_only_read(key: &Key, values: [Option<&[u8]>; 2]) -> bool {
-    let inodes = values.map(|value| Inode::parse(value?).ok());
-    let [Some(old), Some(new)] = inodes else { return false };
-    *key == Key::inode(Ino(key.first))
-        && old == Inode { atime: old.atime, meta_seq: old.meta_seq, ..new }
 }
 
 /// The manifest of a snapshot.
@@ -278,15 +270,17 @@ impl<'d> Items<'d> {
         Ok(found == Some(true))
     }
 
-    /// Whether a user has changed any file between two snapshots.
+    /// Whether a user has changed any file or quota between two snapshots.
     pub(super) fn has_changes(&self, older: &Snapshot, newer: &Snapshot) -> Result<bool, Error> {
         let older = self.tables(older)?.manifest;
         let newer = self.tables(newer)?.manifest;
+        let mut changes = UserChanges::default();
         let mut has_changes = false;
-        self.diff([&older, &newer], |key, values| {
-            has_changes |= !is_only_read(key, values);
-            Ok(())
-        })?;
+        let mut visit = |key: &Key, values: [Option<&[u8]>; 2]| {
+            has_changes |= changes.is_one(key, values);
+            Ok::<(), Error>(())
+        };
+        try_diff([&older, &newer], Key::MIN..=Key::MAX, &|blkno| self.read(blkno), &mut visit)?;
         Ok(has_changes)
     }
 

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! * No snapshot is discarded without consent if it has a hold, or a change that the newest
-//!   common one lacks.
+//!   common one lacks. Nor is one that a user has named on a volume which was then demoted.
 //! * The old manifests stay listed until the new ones are durable, and have the same items.
 //! * The source's key is stored last. So an interrupted rebase can only be repeated.
 
@@ -18,8 +18,17 @@ use super::metadata::Fetcher;
 use super::remote::Remote;
 use super::storage::Replica;
 use crate::repair::options::{Phase, Progress};
-use outrider_core::format::snapshots::Snapshot;
+use outrider_core::format::snapshots::{SCHEDULED_PREFIX, Snapshot};
 use outrider_core::mutant;
+
+/// Whether a snapshot has a name such as `auto-2027-01-04-20`.
+fn is_scheduled(snapshot: &Snapshot) -> bool {
+    let is_hour = |rest: &str| {
+        let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+        rest.split('-').map(str::len).eq([4, 2, 2, 2]) && rest.split('-').all(is_number)
+    };
+    snapshot.spec.name.as_str().strip_prefix(SCHEDULED_PREFIX).is_some_and(is_hour)
+}
 
 impl Replica<'_> {
     /// Keeps only the snapshots that the source has too, with the manifests that they have there.
@@ -42,16 +51,22 @@ impl Replica<'_> {
         let common = &listed[newest];
         let (older, newer) = listed.split_at(newest + 1);
         mutant!(RebaseDiscardsHeld => let older = &older[..0]);
-        let held = older.iter().filter(|own| theirs(own).is_none() && self.state.is_held(own));
+        // A promotion may have dropped it, so the source's users need not have deleted it.
+        let was_volume = self.state.record.is_final != 0;
+        mutant!(RebaseDiscardsNamed => let was_volume = false);
+        let is_named = |own: &Snapshot| own.spec.replica().is_none() && !is_scheduled(own);
+        let is_precious = |own: &Snapshot| self.state.is_held(own) || was_volume && is_named(own);
+        let precious = older.iter().filter(|own| theirs(own).is_none() && is_precious(own));
         let may_discard = may_discard || self.state.record.may_discard != 0;
         mutant!(RebaseDiscardsUnasked => let may_discard = true);
 
         // A snapshot that cannot be read may have changes.
         let is_needed = |snapshot: &&Snapshot| {
-            self.state.is_held(snapshot) || self.items().has_changes(common, snapshot) != Ok(false)
+            is_precious(snapshot) || self.items().has_changes(common, snapshot) != Ok(false)
         };
-        let names =
-            Vec::from_iter(held.chain(newer.iter().filter(is_needed)).map(|lost| lost.spec.name));
+        let names = Vec::from_iter(
+            precious.chain(newer.iter().filter(is_needed)).map(|lost| lost.spec.name),
+        );
         if !names.is_empty() && !may_discard {
             let from_s = listed[listed.len() - 1].spec.time_s;
             return Err(Error::WouldDiscard { names, from_s, to_s: common.spec.time_s });

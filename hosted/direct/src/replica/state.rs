@@ -26,11 +26,12 @@ use outrider_core::format::replica::{
 };
 use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX, Snapshot, SnapshotRecord};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::{BLOCK_BYTES, Block};
+use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
 use outrider_core::mutant;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 const CRC_BYTES: usize = size_of::<u32>();
+pub(super) const HOUR_S: i64 = 3600;
 const TRIM_INTERVAL_S: u64 = 24 * 3600;
 
 const _: () = assert!(
@@ -128,6 +129,13 @@ impl State {
             || now_s.abs_diff(self.annex.trimmed_s) >= TRIM_INTERVAL_S
     }
 
+    /// The start of the hour in which a clone of its history was last deleted for lack of space, in
+    /// seconds since 1970. 0 if none was.
+    #[must_use]
+    pub fn early_deletion_s(&self) -> i64 {
+        i64::from(self.annex.early_deletion_hour) * HOUR_S
+    }
+
     /// The blocks of a copy, as the device has them.
     pub(super) fn stored_blocks(&self) -> Vec<Block> {
         let mut blocks = vec![Block::ZERO; self.stored.len().div_ceil(BLOCK_BYTES)];
@@ -145,11 +153,7 @@ impl State {
 
     /// Reads the newest valid copy. A replica that has never stored one gets the empty state.
     pub(super) fn load(disk: &Disk<'_>, volume: &Super) -> Result<State, Error> {
-        let read = |start| {
-            let mut blocks = vec![Block::ZERO; STATE_BLOCKS as usize];
-            read_each(&mut disk.clone(), start, &mut blocks);
-            Vec::from_iter(blocks.iter().map(|block| &block.0[..])).concat()
-        };
+        let read = |start| read_copy(disk, start);
         let near = STATE_BLKNOS.map(read);
         let valid = (0..2).filter_map(|copy| State::parse(&near[copy], &volume.volume(), copy));
         let newest = valid.max_by_key(|state| state.record.seq.get());
@@ -158,6 +162,13 @@ impl State {
         // The first state has one block, and its second copy is written last.
         let is_new = near[1][..BLOCK_BYTES] == Block::ZERO.0;
         newest.or_else(far).or_else(|| is_new.then(State::empty)).ok_or(Error::LostState)
+    }
+
+    /// Reads all valid copies. They differ if a change was interrupted.
+    pub(super) fn load_copies(disk: &Disk<'_>, volume: &Super) -> Vec<State> {
+        let starts = STATE_BLKNOS.into_iter().chain(volume.mirror_ring().map(|ring| ring.start()));
+        let parse = |start| State::parse(&read_copy(disk, start), &volume.volume(), 1);
+        starts.filter_map(parse).collect()
     }
 
     fn parse(bytes: &[u8], volume: &Volume, copy: usize) -> Option<State> {
@@ -243,6 +254,12 @@ impl State {
         }
         Ok(())
     }
+}
+
+fn read_copy(disk: &Disk<'_>, start: BlockNo) -> Vec<u8> {
+    let mut blocks = vec![Block::ZERO; STATE_BLOCKS as usize];
+    read_each(&mut disk.clone(), start, &mut blocks);
+    Vec::from_iter(blocks.iter().map(|block| &block.0[..])).concat()
 }
 
 fn text(field: &[u8]) -> String {

@@ -15,8 +15,9 @@ use super::disk::{Disk, SIZE_BLKNO};
 use super::error::{Error, Files};
 use super::items::Items;
 use super::message::{Listing, key_hash};
-use super::state::{State, put_text};
+use super::state::{HOUR_S, State, put_text};
 use crate::read::device::{Device, read_one};
+use crate::repair::block_map::BlockMap;
 use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::head::{self, HEAD_BLKNOS};
@@ -226,10 +227,7 @@ impl<'d> Replica<'d> {
         &mut self,
         discard: &mut dyn FnMut(Extent) -> Result<(), E>,
     ) -> Result<Result<(), E>, Error> {
-        let mut kept = self.items().reach(&self.state.listed)?;
-        if let Some(ring) = self.volume.mirror_ring() {
-            kept.insert(ring);
-        }
+        let kept = self.used_blocks()?;
 
         // The blocks that an update has fetched are discarded too, so its progress ends first.
         let pending = self.state.pending.clone();
@@ -238,6 +236,21 @@ impl<'d> Replica<'d> {
         mutant!(TrimKeepsCursor => self.state.record.update = update);
         self.store()?;
         Ok(kept.clear_extents(self.area()).try_for_each(discard))
+    }
+
+    /// The blocks of the listed snapshots, and the mirror ring.
+    pub(super) fn used_blocks(&self) -> Result<BlockMap, Error> {
+        let mut used = self.items().reach(&self.state.listed)?;
+        if let Some(ring) = self.volume.mirror_ring() {
+            used.insert(ring);
+        }
+        Ok(used)
+    }
+
+    /// Records that a clone of its history has been deleted for lack of space.
+    pub fn note_early_deletion(&mut self, now_s: i64) -> Result<(), Error> {
+        self.state.annex.early_deletion_hour = (now_s / HOUR_S).try_into().unwrap_or(0);
+        self.store()
     }
 
     /// Records that a trim has ended, or cannot be done.

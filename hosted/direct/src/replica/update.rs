@@ -37,7 +37,7 @@ use crate::read::device::read_each;
 use crate::read::manifest::Manifest;
 use crate::repair::block_map::BlockMap;
 use crate::repair::options::{Phase, Progress};
-use outrider_core::format::bad_data::{BadRange, Fault};
+use outrider_core::format::bad_data::Fault;
 use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::ItemKey;
@@ -349,7 +349,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             // A new clone has new checksums too, but its blocks need no second verification.
             let mut units = changes.units.clone();
             for added in &changes.added {
-                units.remove(file.units(&added.positions()));
+                for new in changes.removed.gaps(&range(added.blocks)) {
+                    units.remove(file.units(&added.within(&new).positions()));
+                }
             }
             for added in &changes.added {
                 for planned in this.plan.set_extents(added.blocks) {
@@ -417,6 +419,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
                 return Err(Error::Unstable(BlockNo(first.start)));
             }
         }
+
+        // The source has nothing better to offer for these, and the replica has noted its doubt.
+        batch.remove_units_with(&self.writer.disputed);
 
         // What is left in the batch is bad. It returns to the plan, to be compared again.
         for ino in batch.inos() {
@@ -519,11 +524,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
 
         // An entry ends when no listed snapshot maps its blocks.
         let located = items.locate(state.annex.own.all(), &state.listed)?;
-        for entry in state.annex.own.clone().all() {
-            if *entry != BadRange::MORE_FILES && located.iter().all(|(other, _)| other != entry) {
-                state.annex.own.remove(entry);
-            }
-        }
+        state.annex.retain(&Vec::from_iter(located.into_iter().map(|(entry, _)| entry)));
 
         mutant!(ReplicaForgetsAcceptedFiles => return Ok(()));
         let mut stand_ins = self.unreadable.clone();

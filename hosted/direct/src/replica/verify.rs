@@ -11,6 +11,7 @@
 //!
 //! * A block that a checksum confirms is never replaced by one that fails it.
 //! * Without [`Fix::Forced`], a readable block is replaced only by one that a checksum confirms.
+//!   For a block that the replica doubts already, no checksum counts.
 //! * Each block that stays bad or doubtful on the replica is recorded in its [annex](super::annex).
 //! * A difference counts only in snapshots that the source still has after it was found.
 
@@ -128,7 +129,9 @@ impl Round {
     fn difference(&self, ino: Ino, BlockNo(blkno): BlockNo, annex: &Annex) -> Difference {
         let is_mine_good = self.mine_good.contains(&blkno);
         let is_mine_lost = self.unreadable.contains(&blkno) || annex.is_stand_in(blkno);
-        let is_theirs_good = self.theirs_good.contains(&blkno);
+        let is_theirs_good = self.theirs_good.contains(&blkno)
+            && !is_mine_good
+            && !annex.is_doubted(Some(ino), blkno);
         let is_theirs_suspect =
             self.theirs_bad.contains(&blkno) || self.theirs_listed.contains(&blkno);
         let is_theirs_bad =
@@ -237,6 +240,16 @@ impl Replica<'_> {
                 pass.differed = pass.differing;
                 pass.cursor = 0.into();
                 pass.differing = 0.into();
+
+                // Accepted bad data is equal on both sides, so only without any is all well.
+                if pass.differed == 0 && self.state.record.accepted_s == 0 {
+                    // Between the runs of a longer pass, an update may have found new doubts.
+                    if options.time_s.is_none() {
+                        let all = Blocks::from_iter([range(area)]);
+                        self.state.annex.forget(&all, |fault| fault == Fault::Doubtful);
+                    }
+                    self.state.annex.forget_overflow();
+                }
             }
             self.store()?;
 

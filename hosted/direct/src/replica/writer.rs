@@ -9,7 +9,11 @@
 //! listed, or if it has failed its checksum. A snapshot *reaches* the blocks that it maps. A
 //! *stand-in* is the zeros for a block that the source could not read. The replica's copy *may be
 //! good* if it is no stand-in, and either a listed snapshot reaches it, or it is not zero and the
-//! source's copy is suspect: the source knows it as bad, or both copies fail.
+//! source's copy is suspect: the source knows it as bad, both copies fail, or its checksum is late.
+//!
+//! A source can add checksums to old data, and computes them from its device. If a block has gone
+//! bad before that, its checksum confirms the bad bytes. So a checksum is *late* for a block that
+//! the replica doubts already, or has had without it. The table counts it as none.
 //!
 //! The first row that fits applies:
 //!
@@ -38,6 +42,7 @@ use super::storage::Replica;
 use crate::read::device::read_each;
 use crate::repair::block_map::BlockMap;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_core::mutant;
 use std::collections::BTreeMap;
@@ -61,6 +66,8 @@ pub(super) struct Writer<'d> {
     pub(super) kept: Blocks,
     /// The blocks that stay as they are, although nothing confirms them.
     pub(super) doubtful: Blocks,
+    /// Those of them whose copy on the source passes a checksum.
+    pub(super) disputed: Blocks,
     /// The blocks of listed snapshots that were bad, and are replaced.
     pub(super) corrected: Blocks,
 }
@@ -79,6 +86,7 @@ impl<'d> Writer<'d> {
             verdicts: None,
             kept: Blocks::new(),
             doubtful: Blocks::new(),
+            disputed: Blocks::new(),
             corrected: Blocks::new(),
         }
     }
@@ -170,22 +178,28 @@ impl<'d> Writer<'d> {
 
         // Try the checksums as the replica has the blocks, and with the source's laid over them.
         let here = verify_own(replica, &among)?;
-        let there = verify(replica, &among, &mut |start, blocks| {
+        let mut read_theirs = |start: BlockNo, blocks: &mut [Block]| {
             read_each(&mut replica.disk.clone(), start, blocks);
             for (blkno, theirs) in undecided.range(start.0..start.0 + blocks.len() as u64) {
                 if let Some(theirs) = theirs {
                     blocks[(blkno - start.0) as usize].0 = theirs.0;
                 }
             }
-        })?;
+        };
+        let there = verify(replica, &replica.state.pending, &among, &mut read_theirs)?;
+        let there_if_listed = verify(replica, &[], &among, &mut read_theirs)?;
 
         for (blkno, theirs) in undecided {
-            if self.keep_or_write(
-                replica,
-                blkno,
-                theirs.as_ref(),
-                (here.of(blkno), there.of(blkno)),
-            )? {
+            let annex = &replica.state.annex;
+            let is_unproven = there_if_listed.of(blkno) != Verdict::Passes;
+            mutant!(LateChecksumWins => let is_unproven = false);
+            let is_late = annex.lists_doubt(blkno)
+                || (is_unproven || annex.is_doubted(None, blkno)) && self.guard.reaches(blkno)?;
+            let there = match there.of(blkno) {
+                Verdict::Passes if is_late => Verdict::PassesLate,
+                verdict => verdict,
+            };
+            if self.keep_or_write(replica, blkno, theirs.as_ref(), (here.of(blkno), there))? {
                 copied.insert(range(one(blkno)));
             }
         }
@@ -203,8 +217,9 @@ impl<'d> Writer<'d> {
         mutant!(ReplicaOverwritesRemains => let here = Verdict::Unknown);
         let is_mine_sound = here == Verdict::Passes;
         let is_reached = self.guard.reaches(blkno)?;
-        let is_theirs_suspect =
-            (here, there) == (Verdict::Fails, Verdict::Fails) || self.listed_bad.contains(&blkno);
+        let is_theirs_suspect = (here, there) == (Verdict::Fails, Verdict::Fails)
+            || there == Verdict::PassesLate
+            || self.listed_bad.contains(&blkno);
         let may_be_good = !replica.state.annex.is_stand_in(blkno)
             && (is_reached
                 || is_theirs_suspect && replica.disk.get(one(blkno))[0].0 != Block::ZERO.0);
@@ -217,8 +232,12 @@ impl<'d> Writer<'d> {
 
         let block = range(one(blkno));
         if is_kept {
-            if !is_mine_sound && theirs.is_some() {
+            let is_disputed = matches!(there, Verdict::Passes | Verdict::PassesLate);
+            if theirs.is_some() && (is_disputed || !is_mine_sound) {
                 self.doubtful.insert(block.clone());
+            }
+            if theirs.is_some() && is_disputed {
+                self.disputed.insert(block.clone());
             }
             self.kept.insert(block);
             return Ok(false);
@@ -244,6 +263,8 @@ impl<'d> Writer<'d> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Passes,
+    /// It passes, but the checksum may be younger than the difference.
+    PassesLate,
     Fails,
     /// It has none, or that has not been tried.
     Unknown,
@@ -267,12 +288,14 @@ impl Verdicts {
 
 /// Verifies the units of these blocks as the replica has them.
 fn verify_own(replica: &Replica<'_>, among: &BlockMap) -> Result<Verdicts, Error> {
-    verify(replica, among, &mut |at, blocks| drop(read_each(&mut replica.disk.clone(), at, blocks)))
+    let mut read = |at, blocks: &mut [_]| drop(read_each(&mut replica.disk.clone(), at, blocks));
+    verify(replica, &replica.state.pending, among, &mut read)
 }
 
-/// Verifies the snapshots' units that have a block of `among`.
+/// Verifies the units that have a block of `among`, in the listed snapshots and in `pending`.
 fn verify(
     replica: &Replica<'_>,
+    pending: &[Snapshot],
     among: &BlockMap,
     read: &mut ReadData<'_>,
 ) -> Result<Verdicts, Error> {
@@ -291,7 +314,7 @@ fn verify(
     // The newest snapshot is scanned whole, and each older one where it differs from the next.
     let mut newer = items.manifest(None)?;
     let mut batch = Batch::default();
-    for snapshot in replica.state.listed.iter().chain(&replica.state.pending).rev() {
+    for snapshot in replica.state.listed.iter().chain(pending).rev() {
         let own = items.manifest(Some(snapshot))?;
         let mut checksums = Checksums::new(&items, &own);
         items.diff([&newer, &own], |key, [_, value]| {

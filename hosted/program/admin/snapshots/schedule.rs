@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::size;
 use crate::volume::metadata::paths::Paths;
 use crate::volume::metadata::reader::Volume;
-use outrider_core::format::snapshots::{ScheduleRecord, Snapshot, SnapshotName};
+use outrider_core::format::snapshots::{SCHEDULED_PREFIX, ScheduleRecord, Snapshot, SnapshotName};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_hosted::sys::escape::plain;
 use outrider_util::plural::plural;
@@ -26,18 +26,17 @@ pub(crate) const HOUR_S: i64 = 3600;
 pub(crate) const DAY_HOURS: i64 = 24;
 /// The first bytes of a token that has rules.
 const TOKEN_TAG: [u8; 2] = *b"au";
-const PREFIX: &str = "auto-";
 const PPM_PER_PERCENT: f64 = 10_000.0;
 
 /// The name for an hour since 1970.
 pub(crate) fn name_of(hour: i64) -> SnapshotName {
     let time = show_time(hour * HOUR_S)[.."YYYY-MM-DD-HH".len()].replace('T', "-");
-    SnapshotName::new(&format!("{PREFIX}{time}")).expect("a date is a valid name")
+    SnapshotName::new(&format!("{SCHEDULED_PREFIX}{time}")).expect("a date is a valid name")
 }
 
 /// The inverse of [`name_of`].
 pub(crate) fn hour_of(name: SnapshotName) -> Option<i64> {
-    let (day, hour) = name.as_str().strip_prefix(PREFIX)?.rsplit_once('-')?;
+    let (day, hour) = name.as_str().strip_prefix(SCHEDULED_PREFIX)?.rsplit_once('-')?;
     let time = humantime::parse_rfc3339(&format!("{day}T{hour}:00:00Z")).ok()?;
     let hour = time.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed() / HOUR_S;
     (name_of(hour) == name).then_some(hour)

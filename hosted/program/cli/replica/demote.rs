@@ -25,7 +25,7 @@ use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::quorum::ManualFence;
 use outrider_direct::read::walk::Tree;
-use outrider_direct::replica::{Listing, Replica, is_only_read};
+use outrider_direct::replica::{Listing, Replica, UserChanges};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use std::collections::BTreeSet;
@@ -82,7 +82,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     }
     let is_lossy = !lost.is_empty();
     if is_lossy || options.force {
-        lost.extend(snapshots_at_risk(&own));
+        lost.push(snapshots_at_risk(&own));
     }
     output::put(String::from_iter(lost.into_iter().map(|line| line + "\n")).as_bytes())?;
 
@@ -107,21 +107,11 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A line for each snapshot that has a hold, or that a promoted replica may lack.
-fn snapshots_at_risk(own: &Listing) -> Vec<String> {
-    // A replica that was promoted has at least the oldest snapshot that was kept for it.
-    let oldest_sent = own.snapshots().iter().find(|snapshot| snapshot.spec.replica().is_some());
-    let sent_era = oldest_sent.map(|snapshot| snapshot.era);
-
-    let mut lines = Vec::new();
-    for snapshot in own.snapshots() {
-        let is_held = snapshot.spec.hold_until_s != 0 && snapshot.spec.replica().is_none();
-        if sent_era < Some(snapshot.era) || is_held {
-            let name = plain(snapshot.spec.name.as_str());
-            lines.push(format!("snapshot {name}: a rebase discards it if its source lacks it"));
-        }
-    }
-    lines
+/// The line that names all snapshots. Any of them may have been dropped by a promotion.
+fn snapshots_at_risk(own: &Listing) -> String {
+    let names = own.snapshots().iter().map(|snapshot| plain(snapshot.spec.name.as_str()));
+    let names = Vec::from_iter(names).join(", ");
+    format!("a rebase discards those of these snapshots that its source lacks: {names}")
 }
 
 /// Says what to do if the demoted volume `name` has several replicas.
@@ -150,11 +140,13 @@ fn changes(lookups: &Lookups, root: &Root, since: &Snapshot) -> Result<Vec<Strin
     let mut count = 0;
     let mut last = None;
     let mut has_others = false;
+    let mut changes = UserChanges::default();
     lookups.diff([&old, &live], Key::MIN..=Key::MAX, |key, values| {
+        if !changes.is_one(key, values) {
+            return Ok(());
+        }
         if key.zone != Zone::Fs as u8 {
-            has_others |= key.zone != Zone::Index as u8;
-        } else if is_only_read(key, values) {
-            // An access time is nothing that a user wrote.
+            has_others = true;
         } else if last.replace(key.first) != Some(key.first) {
             if count < NAMED_MAX {
                 first.push(Ino(key.first));
@@ -172,7 +164,7 @@ fn changes(lookups: &Lookups, root: &Root, since: &Snapshot) -> Result<Vec<Strin
     if count > NAMED_MAX {
         lines.push(format!("and {} more files", count - NAMED_MAX));
     }
-    if count == 0 && has_others {
+    if has_others {
         lines.push("quotas have changed".to_owned());
     }
     Ok(lines)

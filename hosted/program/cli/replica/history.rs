@@ -9,11 +9,14 @@
 //! * A clone is made while the replica is locked, and gets its name only when it is durable.
 //! * A file is deleted only if it has this replica's name and an hour, is a replica of its volume,
 //!   and is not in use.
-//! * An outage of the source deletes nothing. No file system tells what a clone's deletion would
-//!   free, so daily ones go early only if the replica cannot be written.
+//! * An outage of the source deletes nothing.
+//! * A clone goes early only if that [frees what is missing](sharing). A daily one goes only for an
+//!   update that does not fit, and only if a later one is from before any unnoticed accident.
 //! * The rules are stored beside the clones, so an omitted option shortens nothing.
 //! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
 //!   displace them.
+
+mod sharing;
 
 use crate::admin::clone::clone_on_volume;
 use crate::admin::snapshots::now_s;
@@ -29,17 +32,18 @@ use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotName;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, ioctl_ficlone, linkat, statvfs};
+use rustix::fs::{
+    AtFlags, CWD, IFlags, Mode, OFlags, ioctl_ficlone, ioctl_getflags, ioctl_setflags, linkat,
+    statvfs,
+};
 use rustix::io::Errno;
+use sharing::Sharing;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-/// With more free space, a write has not failed for lack of it: 64 MiB.
-const FULL_BLOCKS: i64 = 1 << 14;
 
 /// The options of `outrider replica sync` for the history.
 #[derive(Debug, Clone, Args)]
@@ -56,8 +60,9 @@ pub(super) struct Options {
     /// Keep the first clone of this many days that have one. Default: 14.
     #[arg(long, value_name = "COUNT", value_parser = parse_days, requires = "history")]
     daily: Option<u8>,
-    /// While less is free in DIR, each update deletes the oldest hourly clone. Daily ones go only
-    /// if updates fail for lack of space. With 0, none is deleted early. Default: 5%.
+    /// If less is free in DIR, delete the oldest hourly clones, provided that this frees enough.
+    /// Daily ones go only for an update that does not fit, and never those of the last three days.
+    /// With 0, none is deleted early. Default: 5%.
     #[arg(long, value_name = "PERCENT|SIZE", value_parser = MinFree::parse, requires = "history")]
     min_free: Option<MinFree>,
 }
@@ -69,6 +74,18 @@ pub(super) struct History {
     /// The start of each clone's name.
     prefix: OsString,
     options: Options,
+    /// This run has deleted a clone before it expired.
+    has_deleted_early: bool,
+}
+
+/// The space that a failed update needs.
+pub(super) struct Need {
+    /// For what it had yet to write.
+    pub(super) left_bytes: u64,
+    /// For all that it writes.
+    pub(super) total_bytes: u64,
+    /// It has come far enough to know its file data. Otherwise it may need much more.
+    pub(super) is_planned: bool,
 }
 
 impl Options {
@@ -86,7 +103,9 @@ impl Options {
 
         let mut prefix = replica.file_name().unwrap_or_default().to_owned();
         prefix.push(".");
-        Ok(Some(History { replica: replica.to_owned(), dir, prefix, options: self.clone() }))
+        let options = self.clone();
+        let replica = replica.to_owned();
+        Ok(Some(History { replica, dir, prefix, options, has_deleted_early: false }))
     }
 
     fn rules(&self, stored: Rules) -> Result<Rules, Failure> {
@@ -105,37 +124,88 @@ impl Options {
 }
 
 impl History {
-    /// Deletes a clone if space is short. `is_failing` says that the replica cannot be written.
-    ///
-    /// A file system may free the blocks of a deleted file much later. So a run deletes only one.
-    pub(super) fn make_room(&self, fsid: u64, is_failing: bool) -> Result<(), Failure> {
-        let min_free = self.options.rules(self.stored_rules()?)?.min_free;
-        let space = statvfs(&self.dir).map_err(|errno| self.failure(&errno.into()))?;
-        let blocks = |units: u64| units.saturating_mul(space.f_frsize) / BLOCK_BYTES as u64;
-        let free = blocks(space.f_bavail).cast_signed();
-        if free >= min_free.blocks(blocks(space.f_blocks)) {
+    /// Whether this run has deleted a clone before it expired.
+    pub(super) fn has_deleted_early(&self) -> bool {
+        self.has_deleted_early
+    }
+
+    /// Deletes clones for an update that has not fitted, if that frees what it needs.
+    pub(super) fn make_room(&mut self, fsid: u64, need: &Need) -> Result<(), Failure> {
+        let space = self.space(self.options.rules(self.stored_rules()?)?.min_free)?;
+        if space.wanted_bytes == 0 {
             return Ok(());
         }
+        // The update's discards may have freed more than it had fetched, or may not show yet.
+        let missing_bytes = need.left_bytes.min(need.total_bytes.saturating_sub(space.free_bytes));
 
-        // Hourly ones go first, and the one for an unnoticed accident last. The newest stays.
         let hours = self.hours()?;
-        let fallback = fallback(&hours, now_s() / HOUR_S);
-        let mut order = Vec::from_iter(0..hours.len().saturating_sub(1));
-        order.retain(|at| !is_daily(&hours, *at) || is_failing && free < FULL_BLOCKS);
-        order.sort_by_key(|at| (is_daily(&hours, *at), Some(*at) == fallback));
-
-        let why = format!(" early, because less than {min_free} is free");
-        for at in order {
-            if self.delete(hours[at], fsid, &why)? {
-                break;
-            }
+        let fallback = fallback(&hours, now_s() / HOUR_S).filter(|_| need.is_planned);
+        let old_dailies =
+            (0..fallback.unwrap_or(0)).filter(|at| is_daily(&hours, *at)).map(|at| hours[at]);
+        let order = Vec::from_iter(hourly(&hours).chain(old_dailies));
+        for hour in self.choose(fsid, order, missing_bytes)? {
+            let why = " early, because an update does not fit";
+            self.has_deleted_early |= self.delete(hour, fsid, why)?;
         }
         Ok(())
     }
 
+    /// Deletes the `expired` clones, and hourly ones if that brings the free space to `min_free`.
+    fn thin_out(&mut self, fsid: u64, expired: &[i64], min_free: MinFree) -> Result<(), Failure> {
+        // A file system may free the blocks of a deleted file much later, so this comes first.
+        let space = self.space(min_free)?;
+        let hours = self.hours()?;
+        let others = hourly(&hours).filter(|hour| !expired.contains(hour));
+        let order = Vec::from_iter(expired.iter().copied().chain(others));
+        let chosen = self.choose(fsid, order, space.wanted_bytes.saturating_sub(space.free_bytes));
+
+        for hour in expired {
+            self.delete(*hour, fsid, "")?;
+        }
+        let why = format!(" early, because less than {min_free} is free");
+        for hour in chosen?.into_iter().filter(|hour| !expired.contains(hour)) {
+            self.has_deleted_early |= self.delete(hour, fsid, &why)?;
+        }
+        Ok(())
+    }
+
+    fn space(&self, min_free: MinFree) -> Result<Space, Failure> {
+        let found = statvfs(&self.dir).map_err(|errno| self.failure(&errno.into()))?;
+        let bytes = |units: u64| units.saturating_mul(found.f_frsize);
+        let wanted_blocks = min_free.blocks(bytes(found.f_blocks) / BLOCK_BYTES as u64);
+        let wanted_bytes = wanted_blocks.cast_unsigned().saturating_mul(BLOCK_BYTES as u64);
+        Ok(Space { free_bytes: bytes(found.f_bavail), wanted_bytes })
+    }
+
+    /// The first clones in `order` whose deletion frees this many bytes, or none.
+    fn choose(&self, fsid: u64, order: Vec<i64>, missing_bytes: u64) -> Result<Vec<i64>, Failure> {
+        if missing_bytes == 0 || order.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut unused = Vec::new();
+        for hour in order {
+            unused.extend(self.lock(hour, fsid)?.map(|_| hour));
+        }
+
+        let candidates = Vec::from_iter(unused.iter().map(|hour| self.path(*hour)));
+        let measure = || {
+            let mut kept = vec![self.replica.clone()];
+            for entry in fs::read_dir(&self.dir)? {
+                let entry = entry?;
+                if entry.file_type()?.is_file() && !candidates.contains(&entry.path()) {
+                    kept.push(entry.path());
+                }
+            }
+            Sharing::measure(&self.dir, &candidates, &kept)
+        };
+        let sharing =
+            measure().map_err(|error| system_error(&self.dir, "measure the clones in", &error))?;
+        Ok(sharing.choose(missing_bytes).into_iter().map(|at| unused[at]).collect())
+    }
+
     /// Clones the locked replica, whose state has this time, unless that hour or day has its clone.
     /// Then deletes those that have expired. Returns the new clone.
-    pub(super) fn keep(&self, fsid: u64, time_s: i64) -> Result<Option<PathBuf>, Failure> {
+    pub(super) fn keep(&mut self, fsid: u64, time_s: i64) -> Result<Option<PathBuf>, Failure> {
         let stored = self.stored_rules()?;
         let rules = self.options.rules(stored)?;
         let hour = time_s.div_euclid(HOUR_S);
@@ -148,14 +218,13 @@ impl History {
         let new = existing.is_none().then(|| self.path(hour));
         let cloned = new.as_deref().map_or(Ok(()), |path| self.clone_to(path));
         if let Err(failure) = cloned.and_then(|()| self.store_rules(stored, rules)) {
-            return self.make_room(fsid, true).and(Err(failure));
+            return self.thin_out(fsid, &[], rules.min_free).and(Err(failure));
         }
 
         let hours = self.hours()?;
-        for at in expired(&hours, now_s() / HOUR_S, rules.hourly, rules.daily) {
-            self.delete(hours[at], fsid, "")?;
-        }
-        self.make_room(fsid, false).map(|()| new)
+        let expired = expired(&hours, now_s() / HOUR_S, rules.hourly, rules.daily);
+        let expired = Vec::from_iter(expired.into_iter().map(|at| hours[at]));
+        self.thin_out(fsid, &expired, rules.min_free).map(|()| new)
     }
 
     fn rules_path(&self) -> PathBuf {
@@ -237,25 +306,41 @@ impl History {
         Err(Failure::new(format!("cannot clone it into {}: {why}", plain(self.dir.display()))))
     }
 
-    /// Deletes a clone. Returns false if it is mounted or locked, or is something else by now.
-    fn delete(&self, hour: i64, fsid: u64, why: &str) -> Result<bool, Failure> {
+    /// Locks a clone. `None` if it is mounted or locked, or is something else by now.
+    fn lock(&self, hour: i64, fsid: u64) -> Result<Option<File>, Failure> {
         let path = self.path(hour);
-        let failed = |error: io::Error| system_error(&path, "delete", &error);
+        let failed = |error: io::Error| system_error(&path, "lock", &error);
         let clone = File::open(&path).map_err(failed)?;
         match clone.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(false),
+            Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
 
-        if let Err(failure) = check_clone(&path, fsid) {
-            log::warn(&failure.what);
-            return Ok(false);
-        }
-        fs::remove_file(&path).map_err(failed)?;
+        let checked = check_clone(&path, fsid).inspect_err(|failure| log::warn(&failure.what));
+        Ok(checked.is_ok().then_some(clone))
+    }
+
+    /// Deletes a clone. Returns false if it cannot be [locked](Self::lock).
+    fn delete(&self, hour: i64, fsid: u64, why: &str) -> Result<bool, Failure> {
+        let Some(_locked) = self.lock(hour, fsid)? else { return Ok(false) };
+        let path = self.path(hour);
+        fs::remove_file(&path).map_err(|error| system_error(&path, "delete", &error))?;
         log::notice(&format!("deleted {}{why}", plain(path.display())));
         Ok(true)
     }
+}
+
+/// The space of the file system that has the clones.
+struct Space {
+    free_bytes: u64,
+    /// What the rules want to be free.
+    wanted_bytes: u64,
+}
+
+/// Those of the clones that are neither the first of a day nor the newest.
+fn hourly(hours: &[i64]) -> impl Iterator<Item = i64> {
+    (0..hours.len().saturating_sub(1)).filter(|at| !is_daily(hours, *at)).map(|at| hours[at])
 }
 
 /// Parses rules as they are shown.
@@ -292,7 +377,15 @@ fn is_unsupported(error: &io::Error) -> bool {
 fn reflink(source: &Path, dir: &Path, target: &Path) -> io::Result<()> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let clone = File::from(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?);
-    ioctl_ficlone(&clone, File::open(source)?)?;
+    let source = File::open(source)?;
+
+    // btrfs clones only between files that agree in `chattr +C`.
+    if let (Ok(wanted), Ok(inherited)) = (ioctl_getflags(&source), ioctl_getflags(&clone))
+        && (wanted ^ inherited).contains(IFlags::NOCOW)
+    {
+        ioctl_setflags(&clone, inherited ^ IFlags::NOCOW)?;
+    }
+    ioctl_ficlone(&clone, source)?;
     clone.sync_all()?;
 
     let unnamed = format!("/proc/self/fd/{}", clone.as_raw_fd());

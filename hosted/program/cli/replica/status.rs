@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::health::names::duration;
 use crate::volume::device::uuid;
 use crate::volume::exclusive::holders::users;
+use crate::volume::offline::replica::last_error::LastError;
 use crate::volume::offline::replica::{Found, find, no_replica};
 use crate::{output, size};
 use clap::Args;
@@ -85,6 +86,8 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
     let problem = problem(options, age, has_bad_super, differing);
 
+    let last_error = LastError::of(path, &volume, &state);
+
     let time = |time_s: i64| match time_s {
         0 => Value::Null,
         _ if options.json => time_s.into(),
@@ -108,8 +111,9 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         "blocks_differing": differing,
         "blocks_accepted": record.accepted_blocks.get(),
         "accepted": time(record.accepted_s.get()),
-        "last_error": state.last_error(),
-        "last_error_time": time(record.error_s.get()),
+        "last_error": last_error.as_ref().map(|error| &error.what),
+        "last_error_time": last_error.as_ref().map(|error| time(error.time_s)),
+        "early_deletion": time(state.early_deletion_s()),
         "owner": state.owner_name(),
         "used_by": users(path),
     });
@@ -133,6 +137,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         ("update", field("pending").map(|_| format!("{} left to fetch", size::show(bytes_left)))),
         ("verified", field("verified").or(Some("not completely".to_owned()))),
         ("accepted", at(Some(accepted), "accepted")),
+        ("history", at(Some("clones were deleted for lack of space".to_owned()), "early_deletion")),
         ("last error", at(field("last_error"), "last_error_time")),
         ("updated by", field("owner")),
         ("in use by", field("used_by")),

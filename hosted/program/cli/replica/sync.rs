@@ -8,10 +8,11 @@
 //!
 //! * No file is created, and no device overwritten, before the source has answered.
 //! * Only `--create -f` overwrites what is not this volume's replica, and never a volume in use.
-//! * A failure is recorded on the replica, for `status`.
+//! * A failure is recorded for `status`: on the replica, or else on this host.
 
 use super::command::{self, Connection};
 use super::files::Report;
+use super::full::{Shortage, note_early_deletion};
 use super::history::{self, History};
 use super::status::dated_in_the_future;
 use super::terminal::Terminal;
@@ -24,11 +25,12 @@ use crate::volume::device::{DeviceReader, system_error, uuid};
 use crate::volume::exclusive::in_use::running_server;
 use crate::volume::exclusive::offline::server_is_running;
 use crate::volume::offline::mkfs::refuse_if_not_empty;
+use crate::volume::offline::replica::last_error::{forget_on_host, keep_on_host};
 use crate::volume::offline::replica::{Locked, claim, explain, no_replica, this_host};
 use crate::volume::random::random;
 use crate::{output, size};
 use clap::{ArgGroup, Args};
-use outrider_core::format::super_block::SuperError;
+use outrider_core::format::super_block::{Super, SuperError};
 use outrider_direct::replica::{Error, Listing, Remote, Replica, Start, SyncOptions, Synced};
 use outrider_direct::{Device, Retrying};
 use outrider_hosted::sys::escape::plain;
@@ -110,7 +112,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         let instead = if options.create { "lsblk lists the devices" } else { "--create makes it" };
         return Err(Failure::new(format!("{} does not exist; {instead}", path.display())));
     }
-    let history = options.history.history(path)?;
+    let mut history = options.history.history(path)?;
     let mut locked = if is_missing { None } else { Some(Locked::take(path, false)?) };
 
     // A failure of the source stays in `listed` until the replica is open, and can record it.
@@ -164,40 +166,56 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     };
     let mut terminal = Terminal::new()?;
     let is_passive = listed.as_ref().is_ok_and(Listing::is_passive);
+    let goal = |replica: &Replica<'_>| replica.state().pending().last().map(|goal| goal.era);
+    let interrupted = goal(&replica);
     let synced = listed.and_then(|source| {
         replica.sync(remote.as_mut().expect("it has listed"), &source, how, &mut terminal)
     });
     drop(terminal);
 
-    match (synced, &mut connection) {
-        (Ok(synced), Ok(connection)) => {
+    let error = match synced {
+        Ok(synced) => {
+            forget_on_host(path, replica.volume());
             if !options.no_trim {
                 upkeep::trim(path, &locked.file, &mut replica)
                     .unwrap_or_else(|failure| log::warn(&failure.what));
             }
 
-            let cloned = keep_history(path, history.as_ref(), &mut replica);
+            let cloned = keep_history(path, history.as_mut(), &mut replica);
             let clone = cloned.as_ref().ok().and_then(Option::as_deref);
-            let status = report(options, &replica, (&synced, clone), connection)?;
-            cloned.map(|_| status)
+            let status = report(options, &replica, (&synced, clone), &connection?)?;
+            return cloned.map(|_| status);
         }
-        (Ok(_), Err(_)) => unreachable!("it has listed"),
-        (Err(error), connection) => {
-            if let (Some(history), Error::Device(_)) = (&history, &error) {
-                let made = history.make_room(replica.volume().fsid(), true);
-                made.unwrap_or_else(|failure| log::warn(&failure.what));
-            }
+        Err(error) => with_status(&mut connection, &error),
+    };
+    let bytes_received = connection.map_or(0, |ended| ended.bytes_received);
 
-            let failure = fail(options, &mut replica, &with_status(connection, &error), is_passive);
-            Err(locked.device.interruption(path).unwrap_or(failure))
-        }
+    let mut failure = describe(options, &replica, &error, is_passive);
+    let volume = *replica.volume();
+    let shortage = Shortage {
+        path,
+        source: &options.source,
+        blocks_left: replica.state().record().update.blocks_left.get(),
+        bytes_received,
+        was_resumed: !is_passive && interrupted.is_some() && interrupted == goal(&replica),
+        may_discard: !options.no_trim,
+    };
+    if let Some(interruption) = locked.device.interruption(path) {
+        return Err(interruption);
     }
+    if locked.device.is_full() {
+        failure = shortage.recover(locked, history.as_mut());
+    }
+
+    let mut device = Retrying::new(&mut locked.device);
+    let mut reopened = Replica::open(&mut device).ok().flatten();
+    Err(record(path, &volume, reopened.as_mut(), failure))
 }
 
 /// Adds the updated replica to its history. A failure is recorded, so that it raises an alert.
 fn keep_history(
     path: &Path,
-    history: Option<&History>,
+    history: Option<&mut History>,
     replica: &mut Replica<'_>,
 ) -> Result<Option<PathBuf>, Failure> {
     // A clone from the end of a move would go on with the inode numbers of the moved volume.
@@ -205,9 +223,12 @@ fn keep_history(
     let Some(history) = history.filter(|_| !is_final) else { return Ok(None) };
     let time_s = replica.state().base().expect("it has been updated").spec.time_s;
 
-    history.keep(replica.volume().fsid(), time_s).map_err(|Failure { what, .. }| {
+    let volume = *replica.volume();
+    let kept = history.keep(volume.fsid(), time_s);
+    note_early_deletion(path, replica, history);
+    kept.map_err(|Failure { what, .. }| {
         let what = format!("{} is updated, but its history is not: {what}", plain(path.display()));
-        record(replica, Failure::new(what))
+        record(path, &volume, Some(replica), Failure::new(what))
     })
 }
 
@@ -350,8 +371,8 @@ fn report(
     Ok(DIFFERS)
 }
 
-/// Names the files of an error, and records it.
-fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error, is_passive: bool) -> Failure {
+/// Explains an error, and names its files.
+fn describe(options: &Options, replica: &Replica<'_>, error: &Error, is_passive: bool) -> Failure {
     let path = &options.owned.replica;
     let mut failure = explain(path, error);
     if is_passive && matches!(error, Error::NoBase(_) | Error::NothingCommon) {
@@ -376,16 +397,22 @@ fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error, is_passive:
         });
         named.unwrap_or_else(|unnamed| log::warn(&unnamed.what));
     }
-    record(replica, failure)
+    failure
 }
 
-/// Stores a failure on the replica, for `status`.
-fn record(replica: &mut Replica<'_>, mut failure: Failure) -> Failure {
+/// Stores a failure for `status`. `replica` is `None` if it can no longer be opened.
+fn record(
+    path: &Path,
+    volume: &Super,
+    replica: Option<&mut Replica<'_>>,
+    mut failure: Failure,
+) -> Failure {
     // With a bad super block, the device may have another use by now.
-    if !replica.has_bad_super()
-        && let Err(error) = replica.record_error(&failure.what, now_s())
-    {
-        failure.what += &format!(". That is not recorded on the replica: {error}");
+    let replica = replica.filter(|replica| !replica.has_bad_super());
+    if replica.is_some_and(|replica| replica.record_error(&failure.what, now_s()).is_ok()) {
+        forget_on_host(path, volume);
+    } else if let Err(error) = keep_on_host(path, volume, &failure.what) {
+        failure.what += &format!(". That is recorded neither on the replica nor here: {error}");
     }
     failure
 }

@@ -26,9 +26,7 @@ pub(super) fn trim(path: &Path, file: &File, replica: &mut Replica<'_>) -> Resul
         return Ok(());
     }
 
-    // A file without holes has been preallocated, so that no update runs out of space.
-    let found = file.metadata().map_err(|error| system_error(path, "access", &error))?;
-    if found.is_file() && found.blocks() * STAT_BLOCK_BYTES >= found.len() {
+    if is_preallocated(path, file)? {
         return Ok(());
     }
 
@@ -39,6 +37,12 @@ pub(super) fn trim(path: &Path, file: &File, replica: &mut Replica<'_>) -> Resul
         }
         Ok(()) | Err(_) => replica.note_trim(now_s()).map_err(|error| explain(path, &error)),
     }
+}
+
+/// Whether the replica is a file without holes, which its operator wants to keep its space.
+pub(super) fn is_preallocated(path: &Path, file: &File) -> Result<bool, Failure> {
+    let found = file.metadata().map_err(|error| system_error(path, "access", &error))?;
+    Ok(found.is_file() && found.blocks() * STAT_BLOCK_BYTES >= found.len())
 }
 
 /// The warning for a host whose memory is too small to promote a volume of this many blocks.

@@ -21,6 +21,9 @@ const FAULTS: &[(&str, &str, Course)] = &[
     ("TargetDown", "up{job='outrider'}", FALLS),
     ("TargetDown", "up{job='storage/outrider-metrics'}", FALLS),
     ("Absent", "outrider_up", ["1x70", "1 stale"]),
+    // Another volume is still scraped.
+    ("Absent", "outrider_up{uuid='u'}", ["1x70", "1 stale"]),
+    ("Absent", "outrider_replica_state_timestamp_seconds{uuid='u'}", ["0+60x70", "0 stale"]),
     ("Down", "outrider_up", FALLS),
     ("MountFails", "outrider_mount_works", FALLS),
     ("ClientEvicted", r#"outrider_mounts{state="cut_off"}"#, RISES),

@@ -23,7 +23,7 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockNo, IoError};
 use outrider_hosted::platform::disk::{Access, open_file, transfer_error};
 use rustix::io::{preadv, pwritev};
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::slice::from_mut;
@@ -38,6 +38,8 @@ pub(crate) struct DirectDevice {
     watched: Vec<Watched>,
     /// The index of a watched block that another process has written, or may have.
     changed: Option<usize>,
+    /// The last write or flush has failed for lack of space.
+    is_full: bool,
 }
 
 /// A block that shows the use of the volume.
@@ -91,7 +93,8 @@ impl DirectDevice {
         let slots = slots.iter().copied();
         let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: true });
         let (given_up, watched) = (GivenUp::of(&file)?, watched.collect());
-        let mut device = DirectDevice { file, blocks, given_up, watched, changed: None };
+        let mut device =
+            DirectDevice { file, blocks, given_up, watched, changed: None, is_full: false };
         let found = device.read_watched();
         for (watched, block) in device.watched.iter_mut().zip(found) {
             watched.was_readable = block.is_some();
@@ -115,6 +118,17 @@ impl DirectDevice {
             "{what}, so nothing more was written; stop and disable the servers on all hosts, then \
              run the command again"
         )))
+    }
+
+    /// Whether the last write or flush has failed because the storage below is full.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    fn note_result(&mut self, result: io::Result<()>) -> Result<(), IoError> {
+        let kind = result.as_ref().err().map(io::Error::kind);
+        self.is_full = matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+        result.map_err(|error| transfer_error(&error))
     }
 
     /// Fails if the volume may have been used since the device was opened. This is for a command
@@ -214,11 +228,11 @@ impl Device for DirectDevice {
                 watched.versions.push(Box::new(block.clone()));
             }
         }
-        written.map_err(|error| transfer_error(&error))
+        self.note_result(written)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
-        self.file.sync_data().map_err(|error| transfer_error(&error))
+        self.note_result(self.file.sync_data())
     }
 
     fn grow(&mut self, blocks: u64) -> Result<(), IoError> {

@@ -6,6 +6,8 @@
 //!   other hosts, so the replica records its owner, and another host needs a confirmation.
 //! * A command that only reads the state takes no lock.
 
+pub(crate) mod last_error;
+
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
 use crate::volume::device::direct::DirectDevice;

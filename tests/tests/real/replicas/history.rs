@@ -3,6 +3,7 @@
 use super::exits;
 use crate::checksums::Site;
 use crate::loop_device::LoopDevice;
+use crate::namespace::Namespace;
 use std::array::from_fn;
 
 /// A source, and the site whose volume holds the replica. The source sees that as `far`.
@@ -67,17 +68,70 @@ fn only_expired_clones_of_the_replica_that_are_not_in_use_are_deleted() {
 }
 
 #[test]
-fn lack_of_space_costs_no_daily_clone_while_updates_succeed_and_none_in_an_outage() {
+fn hourly_clone_goes_early_only_if_that_frees_enough_and_never_in_an_outage() {
     let Some((site, far)) = sites() else { return };
     let [daily] = old_clones(&site, [24]);
-    site.sh("for hour in 00 01; do $O clone far/data far/history/data.auto-2020-01-01-$hour; done");
-    let short = sync("--min-free 99%");
-    site.fails(&short.replace("serve one", "serve absent"), "the source has failed");
+    let update = sync("").replace("--history far/history", "");
+    let old = "far/history/data.auto-2020-01-01";
+    site.sh(&format!(
+        "$O clone far/data {old}-00; $O clone far/data {old}-01
+        head -c 40M /dev/urandom >one/large; {update}; $O clone far/data {old}-02
+        rm one/large; {update}; {}; ls {old}-01 {old}-02",
+        sync("--min-free 99%")
+    ));
 
-    exits(&site, &short, 0, "deleted far/history/data.auto-2020-01-01-01 early");
-    site.sh(&format!("{short}; {short}; ls {daily} far/history/data.auto-2020-01-01-00"));
+    let short = sync("--min-free $(($(df --output=avail -m far/ | tail -1) + 15))M");
+    site.fails(&short.replace("serve one", "serve absent"), "the source has failed");
+    exits(&site, &short, 0, &format!("deleted {old}-02 early"));
+    site.sh(&format!("ls {daily} {old}-00 {old}-01"));
+    exits(&site, "$O replica status far/data", 0, "clones were deleted for lack of space");
     site.finish();
     far.finish();
+}
+
+#[test]
+fn full_disk_costs_only_old_clones_that_make_an_update_fit() {
+    let Some(site) = Site::new(&["-O", "snapshots"]) else { return };
+    site.sh("truncate -s 320M disk; mkfs.xfs -q disk; mkdir far");
+    let Some(disk) = LoopDevice::over(&site.path("disk")) else { return };
+    let namespace = Namespace::new(&site.volume);
+    let sh = |script: &str| namespace.sh(&format!("set -e; cd $D; O=$OUTRIDER; {script}"));
+    let fails = |text: &str| sh(&format!("{} 2>&1 | grep '{text}'", sync("")));
+    let metric = |line: &str| sh(&format!("$O metrics far/data | grep '^outrider_replica_{line}'"));
+
+    // Only the oldest clone has blocks of its own.
+    let update = sync("").replace("--history far/history", "");
+    let [oldest, old, fallback, recent] = [10, 9, 5, 1].map(|days| clone_of(24 * days));
+    sh(&format!(
+        "mount {} far; mkdir far/history
+        head -c 60M /dev/urandom >one/old; {update}; cp --reflink far/data {oldest}
+        rm one/old; {update}
+        for clone in {old} {fallback} {recent}; do cp --reflink far/data $clone; done
+        fallocate -l $(($(df --output=avail -m far | tail -1) - 20))M far/filler",
+        disk.name()
+    ));
+
+    sh("head -c 110M /dev/urandom >one/accident");
+    fails("full (ENOSPC).*add space");
+    sh(&format!("ls {oldest}; [ $(du -m far/data | cut -f1) -lt 10 ]"));
+    metric("early_deletion.* 0$");
+
+    sh("rm one/accident; head -c 40M /dev/urandom >one/new");
+    fails("old clones were deleted");
+    sh(&format!("{}; [ ! -e {oldest} ]; ls {old} {fallback} {recent}", sync("")));
+    metric("early_deletion.* [1-9]");
+
+    // Now the replica cannot even store its error.
+    sh("for size in 4M 256K 4K; do
+            while fallocate -l $size far/filler-$((count += 1)); do :; done
+        done");
+    fails("full (ENOSPC)");
+    metric("update_failed.* 1$");
+    sh(&format!("$O replica status far/data | grep ENOSPC; rm far/filler*; {}", sync("")));
+    metric("update_failed.* 0$");
+
+    drop(namespace);
+    site.finish();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::super::calls::{File, call, create_named, write};
 use super::super::checksums::pair::Step::{Fsync, Punch, Resize, Share, Swap, Write, Zero};
-use super::super::checksums::pair::{ADD, Pair, Step};
+use super::super::checksums::pair::{ADD, Pair, Step, checksum_op};
 use super::super::clones::{LARGE, clone_op};
 use super::super::journals::stage::{OTHER, WRITER, pair};
 use super::super::offline::agent::BLOCK;
@@ -94,6 +94,21 @@ impl History {
             (File { host: WRITER, ino, handle }, create_named(world, WRITER, name)?);
         call(world, WRITER, clone_op(source, file, CloneMode::Whole))?;
         self.close(source).and_then(|_| self.close(file))
+    }
+
+    /// Overwrites the last of a file's blocks, of which it has this many.
+    pub fn overwrite_end(&mut self, ino: Ino, blocks: u64) -> Result<(), Violation> {
+        let world = &mut self.pair.stage.world;
+        let open = Op::Open { ino, how: OpenHow::new(OpenAccess::Write) };
+        let Reply::Opened(handle) = call(world, WRITER, open)?.reply else { panic!("no handle") };
+        let file = File { host: WRITER, ino, handle };
+        write(world, file, (blocks - 1) * BLOCK, &[7; BLOCK as usize])?;
+        self.close(file).map(drop)
+    }
+
+    /// Adds checksums to a file, from what the device has.
+    pub fn add_checksums(&mut self, ino: Ino) -> Result<(), Violation> {
+        call(&mut self.pair.stage.world, WRITER, checksum_op(ino, ADD)).map(drop)
     }
 
     fn close(&mut self, File { ino, handle, .. }: File) -> Result<Ino, Violation> {

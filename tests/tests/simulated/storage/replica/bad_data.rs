@@ -135,6 +135,72 @@ fn block_without_a_checksum_yields_to_no_zeros_and_stays_doubtful() {
     kept_block_outlasts_a_remapped_sector().unwrap();
 }
 
+/// A block without a checksum changes on one side, and then the source adds checksums. The replica
+/// cannot tell which side that was, so it must keep its copy until the operator decides.
+pub(super) fn late_checksum_replaces_no_copy() -> Outcome {
+    for (seed, is_known, is_split) in
+        [(0, false, false), (1, false, false), (0, true, false), (0, false, true)]
+    {
+        let (mut history, mut site) = Site::start(seed);
+        let ino = history.put("image", 20, 2).unwrap();
+        site.update(&mut history)?;
+
+        let blkno = block_of(&site, ino);
+        site.replica = spoiled(&site.replica, [blkno]);
+        let own = Rc::clone(site.replica.block(blkno));
+        let is_kept = |site: &Site, step: &str| {
+            require(site.replica.block(blkno).0 == own.0, format!("{step} has replaced the block"))
+        };
+        if is_known {
+            site.verify(fix(Fix::Confirmed)).map_err(|error| error.to_string())?;
+        }
+
+        if is_split {
+            history.overwrite_end(ino, 20).unwrap();
+        }
+        history.add_checksums(ino).unwrap();
+        site.publish(&mut history);
+        let synced = site.sync().map_err(|error| error.to_string())?;
+        is_kept(&site, "the update")?;
+        require(inos(&synced.kept) == [ino], format!("it reports {synced:?}"))?;
+
+        let verified = site.verify(fix(Fix::Confirmed)).map_err(|error| error.to_string())?;
+        is_kept(&site, "the comparison")?;
+        require(found(&verified) == [(Difference::Undecided, vec![ino])], "it is decided")?;
+
+        history.clone_file("image", "clone").unwrap();
+        site.publish(&mut history);
+        for options in [SyncOptions::default(), AGAIN] {
+            site.sync_with(options).map_err(|error| format!("{options:?}: {error}"))?;
+            is_kept(&site, &format!("{options:?}"))?;
+        }
+
+        site.verify(FORCED).map_err(|error| error.to_string())?;
+        site.is_current()?;
+        require(site.state().admin().bad_data.all().is_empty(), "the doubt outlasts its remedy")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn checksum_that_is_younger_than_a_difference_decides_nothing() {
+    late_checksum_replaces_no_copy().unwrap();
+}
+
+#[test]
+fn file_with_more_bad_ranges_than_are_listed_is_sound_after_their_correction() {
+    let (mut history, mut site) = Site::start(0);
+    let ino = history.put("file", 20, 1).unwrap();
+    site.update(&mut history).unwrap();
+    let blocks = data(&site.source.image, site.source.shown.last().unwrap(), Some(ino));
+    site.replica = spoiled(&site.replica, blocks.into_iter().step_by(2));
+
+    assert_eq!(site.verify(fix(Fix::No)).unwrap().left, 10);
+    assert!(site.state().admin().bad_data.all().iter().any(|entry| entry.fault == Fault::More));
+    assert_eq!(site.verify(fix(Fix::Confirmed)).unwrap().fixed, 10);
+    assert_eq!(site.state().admin().bad_data.all(), []);
+}
+
 pub(super) fn new_bad_data_fails_until_it_is_gone() -> Outcome {
     for (seed, writes, is_unreadable) in [(0, 1, false), (1, 1, false), (0, 1, true), (0, 2, true)]
     {

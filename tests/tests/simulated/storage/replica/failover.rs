@@ -98,6 +98,29 @@ fn held_snapshot_outlasts_a_promotion_and_a_rebase() {
     held_snapshot_is_not_lost_unasked().unwrap();
 }
 
+/// The promotion keeps only the newest snapshot, and the old site has not changed since.
+pub(super) fn named_snapshot_of_the_old_site_needs_consent() -> Outcome {
+    let (mut history, mut site) = Site::start(0);
+    let named = site.snapshot(&mut history, "auto-before-upgrade").spec.name;
+    site.snapshot(&mut history, "auto-2020-01-01-00");
+    site.update(&mut history)?;
+
+    let mut disk = Disk::new(&site.replica);
+    site.promote_on(&mut disk, 1).map_err(|error| error.to_string())?;
+    site.replica = demoted(&mut site.source, false);
+    site.source = Source::new(disk.image.clone(), records(&disk.image));
+    let refused = site.sync_with(rebase(false));
+    require(
+        matches!(&refused, Err(Error::WouldDiscard { names, .. }) if *names == [named]),
+        format!("it gives {refused:?}"),
+    )
+}
+
+#[test]
+fn snapshot_that_a_promotion_has_dropped_outlasts_a_rebase() {
+    named_snapshot_of_the_old_site_needs_consent().unwrap();
+}
+
 #[test]
 fn move_from_a_demoted_source_skips_no_numbers() {
     let (_, mut site) = Site::synced(0);

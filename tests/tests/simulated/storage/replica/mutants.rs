@@ -1,14 +1,14 @@
 //! The rules that keep a replica complete. Each detector also runs as a test without its mutant.
 
 use super::site::Outcome;
-use super::{bad_copies, bad_data, failover, power_cuts, streams, updates};
+use super::{bad_copies, bad_data, failover, full_disk, power_cuts, streams, updates};
 use outrider_core::mutant::{Mutant, activate};
 
 type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 29] = [
+    let detectors: [(Mutant, Detector); 34] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -38,6 +38,11 @@ fn replica_mutants_are_caught() {
         (Mutant::PromotionKeepsCursor, power_cuts::promotion_survives_power_cuts),
         (Mutant::PromotionReusesNumbers, failover::no_inode_number_is_used_twice),
         (Mutant::TrimKeepsCursor, updates::trim_keeps_what_the_state_claims),
+        (Mutant::LateChecksumWins, bad_data::late_checksum_replaces_no_copy),
+        (Mutant::DoubtYieldsToChecksum, bad_data::late_checksum_replaces_no_copy),
+        (Mutant::AbandonedUpdateResumes, full_disk::abandoned_update_leaves_a_whole_replica),
+        (Mutant::AbandonIgnoresOlderCopy, full_disk::abandoned_update_leaves_a_whole_replica),
+        (Mutant::RebaseDiscardsNamed, failover::named_snapshot_of_the_old_site_needs_consent),
     ];
     let mut missed = Vec::new();
     for (mutant, detector) in detectors {

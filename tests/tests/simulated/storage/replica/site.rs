@@ -3,6 +3,7 @@
 use super::super::repair::disk::{Disk, OPTIONS, contents, contents_of, root, spoiled};
 use super::source::{Link, Source, Tap, data, metadata};
 use outrider_core::format::admin_block::AdminState;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::replica::STATE_BLKNOS;
 use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot};
@@ -210,6 +211,15 @@ impl Site {
     pub(super) fn update(&mut self, history: &mut History) -> Outcome {
         self.publish(history);
         self.follows()
+    }
+
+    /// Abandons a failed update. Returns the blocks that it discards.
+    pub(super) fn abandon_on(&mut self, disk: &mut Disk) -> (Vec<Extent>, Result<(), Error>) {
+        let mut discarded = Vec::new();
+        let result = self.connect(disk, &mut |_, _, _| (), |replica, remote, listing, host| {
+            replica.abandon_update(remote, listing, host, &mut |unused| discarded.push(unused))
+        });
+        (discarded, result)
     }
 
     pub(super) fn verify_on(
