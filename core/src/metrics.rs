@@ -181,6 +181,8 @@ impl LeaderMetrics {
         one(&m::BAD_BLOCKS_HEALED_TOTAL, Count(bad.healed.get()));
         if bad.scrub_finished_ms.get() > 0 {
             one(&m::SCRUB_TIMESTAMP_SECONDS, Millis(bad.scrub_finished_ms.get()));
+        }
+        if bad.scrub_finished_ms.get() > 0 || bad.scrub_findings.get() > 0 {
             one(&m::SCRUB_ERRORS, Count(bad.scrub_findings.get().into()));
         }
     }

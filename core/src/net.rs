@@ -83,7 +83,8 @@ pub use session::{Incoming, NotSent, RequestId, SessionLimits, Stale, Ticket};
 use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
-    FEATURE_BLOCKS, FEATURE_ENCRYPTION, FEATURE_LARGE_LOCK_TABLES, FEATURES_REQUIRED,
+    FEATURE_BLOCKS, FEATURE_ENCRYPTION, FEATURE_LARGE_LOCK_TABLES, FEATURE_SCRUB_PARTS,
+    FEATURES_REQUIRED,
 };
 use crate::format::wire::{ErrorCode, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -137,7 +138,10 @@ impl Cluster {
             key,
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
-            features: FEATURES_REQUIRED | FEATURE_ENCRYPTION | FEATURE_LARGE_LOCK_TABLES,
+            features: FEATURES_REQUIRED
+                | FEATURE_SCRUB_PARTS
+                | FEATURE_ENCRYPTION
+                | FEATURE_LARGE_LOCK_TABLES,
             features_required: FEATURES_REQUIRED,
             server: Incarnation([0; 16]),
         }

@@ -178,12 +178,14 @@
 //! This module does not access roots or connections, and never imports `block`, `btree`, `net` or
 //! `lock`.
 
+mod device_failures;
 mod scan;
 mod servers;
 mod timing;
 mod voter;
 mod watcher;
 
+pub(crate) use device_failures::DeviceFailures;
 pub use scan::SlotView;
 pub use servers::{choose_address, folded_voters, published_voters, slot_address};
 pub use timing::{DRIFT_PERCENT, Timing, TimingError};

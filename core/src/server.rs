@@ -550,6 +550,7 @@ impl<'m> Server<'m> {
             term,
             is_frozen,
             volume_blocks,
+            snapshots: self.snapshots.all().ok(),
             clients,
             client_info,
             bad_blocks,
@@ -585,7 +586,7 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
-        self.log.report_voter(self.config.slot, &self.voter);
+        self.log.report_voter(self.config.slot, &mut self.voter);
         self.trace_election(now);
         self.step_notices(now);
         self.next = self.step_ending(now);

@@ -92,6 +92,7 @@ const DISK: &[(&str, &[Structure])] = &[
             incident::Incident,
             health_block::LostBlock,
             health_block::KnownReplica,
+            health_block::ReplicaReport,
         ],
     ),
     (
@@ -102,6 +103,7 @@ const DISK: &[(&str, &[Structure])] = &[
             replica::UpdateRecord,
             replica::VerifyRecord,
             replica::AnnexRecord,
+            replica::FindingsRecord,
         ],
     ),
 ];

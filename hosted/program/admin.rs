@@ -20,6 +20,7 @@ pub(crate) mod pin;
 pub(crate) mod quotas;
 pub(crate) mod reachability;
 pub(crate) mod remount;
+pub(crate) mod replica_reports;
 pub(crate) mod reserve;
 pub(crate) mod retries;
 pub(crate) mod scrub;

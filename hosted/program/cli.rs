@@ -27,6 +27,7 @@ mod metrics;
 mod mkfs;
 mod mount;
 mod offline;
+mod policy;
 mod print;
 mod probe;
 mod quota;
@@ -103,6 +104,7 @@ pub(crate) enum Command {
     Checksums(checksums::Options),
     BadData(bad_data::Options),
     Incidents(incidents::Options),
+    Policy(policy::Options),
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
@@ -183,6 +185,7 @@ impl Command {
             Command::Scrub(options) => options.path.as_mut(),
             Command::BadData(options) => Some(options.path()),
             Command::Incidents(options) => Some(options.path()),
+            Command::Policy(options) => Some(options.path()),
             Command::Repair(options) => Some(&mut options.device),
             Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
@@ -255,14 +258,16 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
     });
     let only_reads =
         matches!(program.command, Command::Check(_) | Command::Print(_) | Command::Probe(_));
-    let is_fsck =
-        matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
+    let failure_status = match &program.command {
+        Command::Check(_) | Command::Scrub(_) | Command::Repair(_) => Some(OPERATIONAL_ERROR),
+        Command::Status(options) if options.brief => Some(status::UNKNOWN),
+        _ => None,
+    };
     if let Some(device) = program.command.device() {
-        *device =
-            crate::volume::find::by_label::resolve(device).map_err(|failure| match is_fsck {
-                true => Failure { status: OPERATIONAL_ERROR, ..failure },
-                false => failure,
-            })?;
+        *device = crate::volume::find::by_label::resolve(device).map_err(|failure| Failure {
+            status: failure_status.unwrap_or(failure.status),
+            ..failure
+        })?;
         if only_reads && let Some(mounted) = device_of_directory(device) {
             *device = mounted;
         }
@@ -277,6 +282,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Scrub(options) => scrub::run(&options),
         Command::BadData(options) => bad_data::run(&options),
         Command::Incidents(options) => incidents::run(&options),
+        Command::Policy(options) => policy::run(&options),
         Command::Checksums(options) => checksums::run(&options),
         Command::Repair(options) => match options.dry_run {
             true => repair::run(&options),

@@ -27,6 +27,7 @@ pub(crate) mod incidents;
 mod mounts;
 pub(crate) mod names;
 pub(crate) mod observations;
+pub(crate) mod policy;
 pub(crate) mod replicas;
 pub(crate) mod retained;
 mod schedule;

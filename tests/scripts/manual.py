@@ -193,6 +193,7 @@ SCENES: dict[str, dict[int, Scene]] = {
         0: installed(),
         1: lambda hosts: hosts.two.sh("kill -9 $(cat /run/units/outrider-server@1.service)"),
     },
+    "operate/policy.md": {0: installed("-O snapshots")},
     "operate/quotas.md": {0: installed(files=USERS)},
     "operate/reconfigure.md": {0: enlarge_disk, 3: retire_servers},
     "operate/scrubbing.md": {0: installed(files=FILM)},

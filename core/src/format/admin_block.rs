@@ -25,8 +25,10 @@ record! {
         count: U32,
         /// The time of the last deletion of a snapshot, in seconds since 1970.
         deleted_s: U32,
+        /// The end of the last scrub of the metadata, in seconds since 1970; 0 if unknown.
+        metadata_scrubbed_s: U32,
         /// Zero.
-        reserved: [u8; 8],
+        reserved: [u8; 4],
         /// The entries of the list of bad data, then zeroes.
         entries: [BadRangeRecord; ENTRIES_MAX],
         /// The schedule of the snapshots.
@@ -41,6 +43,8 @@ pub struct AdminState {
     pub ranges: BadRanges,
     /// The end of the last complete scrub, in milliseconds since the Unix epoch; 0 if unknown.
     pub scrubbed_ms: u64,
+    /// The end of the last scrub of the metadata, in seconds since 1970; 0 if unknown.
+    pub metadata_scrubbed_s: u32,
     /// The time of the last deletion of a snapshot, in seconds since 1970.
     pub deleted_s: u32,
     /// The schedule of the snapshots.
@@ -65,6 +69,7 @@ impl SlotCopies for AdminState {
         if is_newer && block::open(block, volume, &expected).is_ok() {
             self.version = version;
             self.scrubbed_ms = fields.scrubbed_ms.get();
+            self.metadata_scrubbed_s = fields.metadata_scrubbed_s.get();
             self.deleted_s = fields.deleted_s.get();
             self.schedule = fields.schedule;
             self.ranges.load(&fields.entries[..ENTRIES_MAX.min(fields.count.get() as usize)]);
@@ -76,6 +81,7 @@ impl SlotCopies for AdminState {
         let fields = AdminBlock::mut_from_bytes(&mut block.0).expect("it has the size of a block");
         fields.term = self.version.term.into();
         fields.scrubbed_ms = self.scrubbed_ms.into();
+        fields.metadata_scrubbed_s = self.metadata_scrubbed_s.into();
         fields.deleted_s = self.deleted_s.into();
         fields.schedule = self.schedule;
 

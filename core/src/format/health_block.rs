@@ -11,7 +11,7 @@ use super::quorum::SLOTS;
 use super::slot_copies::{LostSlots, SlotCopies, Version};
 use super::{Block, BlockNo};
 use crate::{mutant, record};
-use zerocopy::little_endian::{I64, U64};
+use zerocopy::little_endian::{I64, U16, U64};
 use zerocopy::{FromBytes, FromZeros};
 
 /// The lost blocks that are stored. One is enough to keep the volume degraded.
@@ -62,10 +62,27 @@ record! {
         name: [u8; REPLICA_NAME_BYTES_MAX],
         /// The time of its state, or else of its first attempt, in seconds since 1970.
         time_s: I64,
-        /// 1: no update has succeeded; 2: it has a complete state. In a request, 0 retires it.
+        /// 1: no update has succeeded; 2: it has a complete state. In a request, 0 retires it, and
+        /// 3 replaces only its `report`.
         progress: u8,
+        /// What it has reported.
+        report: ReplicaReport,
+    }
+
+    /// What a replica has told its source. All zeros if it has told nothing.
+    pub struct ReplicaReport [7] {
+        /// 1: its last update has failed; 2: a comparison has left differences.
+        flags: u8,
+        /// The most days that the rules of its history have ever kept; 0 without a history.
+        wanted_days: u8,
+        /// The days that its history would cover if no clone had been deleted.
+        due_days: u8,
+        /// The days from its oldest clone to its newest, including both.
+        covered_days: u8,
+        /// The day of its newest clone, since 1970.
+        newest_day: U16,
         /// Zero.
-        reserved: [u8; 7],
+        reserved: u8,
     }
 }
 
@@ -79,6 +96,15 @@ pub enum ReplicaProgress {
     Begun = 1,
     /// An update has succeeded.
     Updated = 2,
+    /// It has told its state. That says nothing about its age.
+    Reported = 3,
+}
+
+impl ReplicaReport {
+    /// In `flags`: the last update has failed.
+    pub const FAILED: u8 = 1;
+    /// In `flags`: a comparison with the source has left differences.
+    pub const DIFFERS: u8 = 2;
 }
 
 /// Whether a replica can have this name: letters, digits, `-` and `_`.
@@ -96,7 +122,7 @@ impl KnownReplica {
             name: padded(name.as_bytes()),
             time_s: time_s.into(),
             progress: progress as u8,
-            reserved: [0; 7],
+            report: ReplicaReport::new_zeroed(),
         }
     }
 
@@ -133,6 +159,11 @@ impl StoredHealth {
             return true;
         }
 
+        if news.progress == ReplicaProgress::Reported as u8 {
+            known.into_iter().for_each(|at| self.replicas[at].report = news.report);
+            return true;
+        }
+
         // Only a success renews the age.
         let renews = news.has_state();
         mutant!(AttemptRenewsReplica => let renews = true);
@@ -141,13 +172,19 @@ impl StoredHealth {
         }
 
         let unused = self.replicas.iter().position(|known| known.name().is_none());
-        known.or(unused).map(|at| self.replicas[at] = *news).is_some()
+        let Some(at) = known.or(unused) else { return false };
+        let mut report = self.replicas[at].report;
+        report.flags &= !ReplicaReport::FAILED;
+        self.replicas[at] = KnownReplica { report, ..*news };
+        true
     }
 
     /// Forgets the losses that a repair ends.
     pub fn forget_repaired(&mut self) {
         self.incidents.remove_kind(IncidentKind::LostMetadata);
         self.incidents.remove_kind(IncidentKind::ScrubErrors);
+        // The repair lists those that it keeps again.
+        self.incidents.remove_kind(IncidentKind::CorruptSnapshots);
         self.lost_blocks.zero();
     }
 }
@@ -204,7 +241,7 @@ impl SlotCopies for HealthState {
 
 #[cfg(test)]
 mod tests {
-    use super::ReplicaProgress::{Begun, Retired, Updated};
+    use super::ReplicaProgress::{Begun, Reported, Retired, Updated};
     use super::*;
     use crate::mutant::{Mutant, activate};
 
@@ -228,6 +265,13 @@ mod tests {
         let wrong = course(steps);
         activate(None);
         assert_ne!(wrong, expected);
+    }
+
+    #[test]
+    fn report_neither_creates_nor_renews_a_replica() {
+        let steps = [Reported, Begun, Reported, Updated, Reported];
+        let expected = [None, Some((2, false)), Some((2, false)), Some((4, true)), Some((4, true))];
+        assert_eq!(course(steps), expected);
     }
 
     #[test]

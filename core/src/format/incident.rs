@@ -10,6 +10,8 @@
 //!   two entries of one kind, and only the name of a host is lost.
 //! * A report that is repeated counts once, so a reporter repeats it until it is durable.
 
+mod snapshots;
+
 use super::Ino;
 use crate::record;
 use zerocopy::FromZeros;
@@ -30,8 +32,9 @@ record! {
         count: U32,
         /// 1: a lost write; 2: lost unsynced changes; 3: a lost journal entry; 4: lost metadata; 5:
         /// errors that a scrub has found; 6: failed I/O on one host's path; 7: a failed call; 8: a
-        /// failure of the archiver; 9: any other error; 10: a corrupt health block. A reader takes
-        /// an unknown kind for a loss.
+        /// failure of the archiver; 9: any other error; 10: a corrupt health block; 11: corrupt
+        /// snapshots; 12: a failed update of a replica, whose name is the `host`. A reader takes an
+        /// unknown kind for a loss.
         kind: u8,
         /// 1: more files are affected; 2: more hosts are affected.
         flags: u8,
@@ -39,7 +42,8 @@ record! {
         reserved: [u8; 2],
         /// The host name, padded with zeros; empty if unknown.
         host: [u8; 64],
-        /// The inodes of the first files that are affected, then zeros.
+        /// The inodes of the first files that are affected, then zeros. For kind 11, pairs of the
+        /// `first_ino` of two snapshots, which stand for those and all between them.
         files: [U64; 6],
         /// The start of the last one's message, padded with zeros.
         text: [u8; 96],
@@ -66,7 +70,7 @@ pub enum IncidentKind {
     LostMetadata = 4,
     /// The last scrub has found errors.
     ScrubErrors = 5,
-    /// A host's I/O has failed on blocks that the leader can read.
+    /// A host's I/O keeps failing, or has failed on blocks that the leader can read.
     FailedIo = 6,
     /// A mount has failed a call with EIO.
     FailedCall = 7,
@@ -76,6 +80,10 @@ pub enum IncidentKind {
     Error = 9,
     /// Both copies of a slot's health block were corrupt.
     LostIncidents = 10,
+    /// A repair or a scrub has found snapshots that have lost items.
+    CorruptSnapshots = 11,
+    /// An update of a replica has failed. The policy decides whether that is a problem.
+    ReplicaError = 12,
 }
 
 /// The condition under which `outrider status` shows a fault.
@@ -103,16 +111,18 @@ impl From<IncidentKind> for Condition {
 
 impl IncidentKind {
     /// All kinds, losses first.
-    pub const ALL: [IncidentKind; 10] = [
+    pub const ALL: [IncidentKind; 12] = [
         IncidentKind::LostWrite,
         IncidentKind::LostChanges,
         IncidentKind::LostJournal,
         IncidentKind::LostMetadata,
         IncidentKind::ScrubErrors,
         IncidentKind::LostIncidents,
+        IncidentKind::CorruptSnapshots,
         IncidentKind::FailedIo,
         IncidentKind::FailedCall,
         IncidentKind::ArchiverError,
+        IncidentKind::ReplicaError,
         IncidentKind::Error,
     ];
 
@@ -126,9 +136,11 @@ impl IncidentKind {
             IncidentKind::LostMetadata => "lost-metadata",
             IncidentKind::ScrubErrors => "scrub-errors",
             IncidentKind::LostIncidents => "lost-incidents",
+            IncidentKind::CorruptSnapshots => "corrupt-snapshots",
             IncidentKind::FailedIo => "failed-io",
             IncidentKind::FailedCall => "failed-call",
             IncidentKind::ArchiverError => "archiver-error",
+            IncidentKind::ReplicaError => "replica-error",
             IncidentKind::Error => "error",
         }
     }
@@ -141,6 +153,7 @@ impl IncidentKind {
             IncidentKind::FailedIo
                 | IncidentKind::FailedCall
                 | IncidentKind::ArchiverError
+                | IncidentKind::ReplicaError
                 | IncidentKind::Error
         )
     }
@@ -205,7 +218,8 @@ impl Incident {
 
     /// The files that it names.
     pub fn files(&self) -> impl Iterator<Item = Ino> + '_ {
-        self.files.iter().map(|ino| Ino(ino.get())).filter(|ino| ino.0 != 0)
+        let has_files = self.kind() != Some(IncidentKind::CorruptSnapshots);
+        self.files.iter().map(|ino| Ino(ino.get())).filter(move |ino| has_files && ino.0 != 0)
     }
 
     /// Adds the incidents of a later entry. The later one's time counts even if it is smaller, so a
@@ -324,6 +338,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    const KINDS: usize = IncidentKind::ALL.len();
+
     fn lost_write(host: &str, time_ms: u64, ino: u64) -> Incident {
         Incident::new(IncidentKind::LostWrite, host.as_bytes(), time_ms, b"").with_files([Ino(ino)])
     }
@@ -355,7 +371,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_incident_is_dropped(reports in prop::collection::vec((0..10usize, 1..30u8), 0..200)) {
+        fn no_incident_is_dropped(reports in prop::collection::vec((0..KINDS, 1..30u8), 0..200)) {
             let mut list = IncidentList::default();
             for (time_ms, (kind, host)) in (1..).zip(&reports) {
                 list.add_report(&Incident::new(IncidentKind::ALL[*kind], &[*host], time_ms, b""));

@@ -11,6 +11,7 @@
 //!   that an operator has chosen passes for one.
 
 use super::BlockNo;
+use super::incident::IncidentList;
 use super::snapshots::{NAME_BYTES_MAX, ScheduleRecord, SnapshotName, SnapshotSpec};
 use crate::{mutant, record};
 use core::fmt::Write;
@@ -99,6 +100,17 @@ record! {
         schedule: ScheduleRecord,
     }
 
+    /// The part of a state that follows the annex, unless it would be all zeros.
+    pub struct FindingsRecord [3380] {
+        /// CRC-32C, seeded as for metadata, of the rest of this record.
+        crc: U32,
+        /// The first blocks of the last ranges that the source was told to be bad, and that only
+        /// older snapshots have. Then zeros.
+        told: [U64; 16],
+        /// The losses in files that the source lists.
+        losses: IncidentList,
+    }
+
     /// The start of a copy of a replica's state.
     pub struct ReplicaRecord [1024] {
         /// CRC-32C, seeded as for metadata, of the rest of this record and of those that follow.
@@ -122,8 +134,9 @@ record! {
         /// The lower half of `seq` if an `AnnexRecord` follows the snapshots. A state that was
         /// stored without one may have an earlier value here.
         annex_seq: U32,
-        /// Zero.
-        reserved: [u8; 2],
+        /// `seq` modulo 65535, plus 1, if a `FindingsRecord` follows the annex. A state that was
+        /// stored without one may have an earlier value here.
+        findings_seq: U16,
         /// A hash of the source's cluster key.
         source_key: [u8; 16],
         /// The ID of the host that updates the replica.

@@ -52,6 +52,8 @@ metrics! {
         "Whether the leader responds; otherwise the metrics that it reports are absent";
     CONDITION: Gauge "outrider_condition"
         "Whether a condition of outrider status holds, by condition and severity";
+    GOAL_MISSED: Gauge "outrider_goal_missed"
+        "Whether the volume misses a goal of outrider policy, by goal";
     DEVICE_READ_SECONDS: Gauge "outrider_device_read_seconds"
         "Latency of the slowest block read of this scrape";
     VOLUME_BYTES: Gauge "outrider_volume_bytes"
@@ -108,7 +110,8 @@ metrics! {
     BAD_BLOCKS_HEALED_TOTAL: Counter "outrider_bad_blocks_healed_total"
         "Bad metadata blocks that the leader's server has rewritten since it started";
     SCRUB_TIMESTAMP_SECONDS: Gauge "outrider_scrub_timestamp_seconds"
-        "End of the last scrub that the leader knows of, since the Unix epoch";
+        "End of the last complete scrub, since the Unix epoch. On a volume with checksums, that \
+         includes the file data";
     SCRUB_ERRORS: Gauge "outrider_scrub_errors"
         "Findings of the last scrub that need outrider repair";
     REPLICA_STATE_TIMESTAMP_SECONDS: Gauge "outrider_replica_state_timestamp_seconds"

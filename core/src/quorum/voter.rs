@@ -53,6 +53,7 @@ mod write;
 pub use super_copies::SuperEvent;
 
 use self::write::{DEVICE_CHECK, FLUSH, WRITE, Writing};
+use super::DeviceFailures;
 use super::scan::{Scan, ScanBlocks, SlotView};
 use super::timing::{Timing, TimingError, earlier, ms};
 use crate::arena::{Arena, ArenaFull};
@@ -339,6 +340,8 @@ pub enum Role {
 pub enum DeviceProblem {
     /// A write or flush of the own block failed.
     OwnWrite(IoError),
+    /// No quorum block can be read, so the fault is in the device or in the path to it.
+    Unreadable(IoError),
     /// A configured voter's block is unreadable or corrupt. No voter can be elected and no commit
     /// acknowledged until that voter rewrites it or is removed from the configuration.
     UnreadableSlot(Slot),
@@ -473,6 +476,7 @@ pub struct Voter<'m> {
     reads_failed: u32,
     writes_failed: u32,
     device_problem: Option<DeviceProblem>,
+    device_failures: DeviceFailures,
     jitter: u64,
     notices: Deque<Notice, NOTICES>,
 }
@@ -526,6 +530,7 @@ impl<'m> Voter<'m> {
             reads_failed: 0,
             writes_failed: 0,
             device_problem: None,
+            device_failures: DeviceFailures::default(),
             jitter: identity.seed,
             notices: Deque::new(),
         })
@@ -566,6 +571,12 @@ impl<'m> Voter<'m> {
     #[must_use]
     pub fn device_problem(&self) -> Option<DeviceProblem> {
         self.device_problem
+    }
+
+    /// Returns true if the voter has kept failing to use the device. While that lasts, it does so
+    /// again each minute.
+    pub fn poll_failing_device(&mut self) -> bool {
+        self.device_failures.poll_report()
     }
 
     /// Returns the super block or its spare, if the device checks have found one bad.

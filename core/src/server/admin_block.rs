@@ -25,7 +25,7 @@ use crate::format::key::FileBlock;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::snapshots::ScheduleRecord;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::ServerAnswer;
+use crate::format::wire::message::{ScrubRecord, ServerAnswer};
 use crate::format::{Ino, Term};
 use crate::mutant;
 use heapless::Deque;
@@ -42,8 +42,8 @@ const PROBED_MAX: u32 = 512;
 pub(super) enum Change {
     Record(BadRange),
     Forget(BadRange),
-    /// A scrub has finished at this time.
-    Scrub(u64),
+    /// A part of a scrub has finished.
+    Scrub(ScrubRecord),
     /// Replaces the schedule, if that has the same version.
     Schedule(ScheduleRecord),
     /// The leader's own request: loads `deleted_s`, and stores it if it has risen.
@@ -254,7 +254,7 @@ impl<'m> AdminBlockWriter<'m> {
         self.copies.change(|state| match change {
             Change::Record(range) => state.ranges.insert(range),
             Change::Forget(range) => state.ranges.remove(&range),
-            Change::Scrub(ms) => core::mem::replace(&mut state.scrubbed_ms, ms) != ms,
+            Change::Scrub(scrub) => note_scrub(state, &scrub),
             Change::Schedule(new) => state.schedule.replace(&new),
             Change::DeletionTime => self.deleted_s > state.deleted_s,
         });
@@ -292,4 +292,17 @@ impl<'m> AdminBlockWriter<'m> {
         }
         self.copies.handle_completion(done, config)
     }
+}
+
+/// Takes the time of a scrub. Returns whether the state has changed.
+fn note_scrub(state: &mut AdminState, scrub: &ScrubRecord) -> bool {
+    let before = (state.scrubbed_ms, state.metadata_scrubbed_s);
+    let finished_ms = scrub.finished_ms.get();
+    if scrub.has_metadata() {
+        state.metadata_scrubbed_s = u32::try_from(finished_ms / 1000).unwrap_or(u32::MAX);
+    }
+    if scrub.is_complete() {
+        state.scrubbed_ms = finished_ms;
+    }
+    before != (state.scrubbed_ms, state.metadata_scrubbed_s)
 }

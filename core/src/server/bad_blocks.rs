@@ -87,6 +87,7 @@ pub(super) struct BadBlocks<'m> {
     check: Option<(Check, Source, usize)>,
     probe: Probe<'m>,
     list: List,
+    /// The time of the last complete scrub, and the findings of the last one of the metadata.
     scrub: ScrubRecord,
     resignations: Resignations,
 }
@@ -197,10 +198,8 @@ impl<'m> BadBlocks<'m> {
 
     /// Takes the errors of the last scrub from the stored incidents.
     pub(super) fn follow_scrub_errors(&mut self, incidents: &IncidentList) {
-        match incidents.find(IncidentKind::ScrubErrors) {
-            Some(found) => self.scrub = ScrubRecord::new(found.last_ms.get(), 0, found.count.get()),
-            None => self.scrub.findings = 0.into(),
-        }
+        let found = incidents.find(IncidentKind::ScrubErrors);
+        self.scrub.findings = found.map_or(0, |found| found.count.get()).into();
     }
 
     /// Takes the lost blocks off the list, until they are met again.
@@ -254,7 +253,7 @@ impl<'m> BadBlocks<'m> {
         Some(answer)
     }
 
-    /// Handles the end of a scrub.
+    /// Handles the end of a part of a scrub.
     pub(super) fn on_scrub_finished(
         &mut self,
         now: Instant,
@@ -262,13 +261,20 @@ impl<'m> BadBlocks<'m> {
         planner: &mut Planner<'_>,
         log: &mut Log<'_>,
     ) {
+        if scrub.is_complete() {
+            self.scrub.finished_ms = scrub.finished_ms;
+        }
+        if !scrub.has_metadata() {
+            return;
+        }
+
         let duration = Duration::from_millis(scrub.duration_ms.get());
         let began = Instant(0).plus(now.since(Instant(0)).saturating_sub(duration));
         while let Some(bad) = self.list.take_unconfirmed(began) {
             self.on_cleared(bad, planner, log);
         }
         self.list.on_scrubbed(now, began);
-        self.scrub = scrub;
+        self.scrub.findings = scrub.findings;
     }
 
     /// The statistics, and the first listed block from this address on.

@@ -78,6 +78,8 @@ pub enum ServerEvent {
     BadBlock(BadBlock),
     /// A client's I/O has failed on blocks that the leader can read: this file's, or metadata.
     PathFails(ClientId, Option<Ino>),
+    /// This server keeps failing to read the device, or to write its quorum block.
+    DeviceFails,
     /// The contents of a listed block were rewritten.
     BlockHealed(BadBlock),
     /// A listed block is valid again, or no longer in use.
@@ -197,7 +199,9 @@ impl ServerEvent {
             ServerEvent::JournalCorrupt(_) | ServerEvent::JournalEntryLost(..) => {
                 Err(IncidentKind::LostJournal.into())
             }
-            ServerEvent::PathFails(..) => Err(IncidentKind::FailedIo.into()),
+            ServerEvent::PathFails(..) | ServerEvent::DeviceFails => {
+                Err(IncidentKind::FailedIo.into())
+            }
             ServerEvent::StoreFailed(_)
             | ServerEvent::ClientsNotLoaded(_)
             | ServerEvent::GaveUp(_) => Err(IncidentKind::Error.into()),
@@ -283,6 +287,10 @@ impl fmt::Display for ServerEvent {
                 f,
                 "I/O of client {client} fails on blocks that the leader can read; check its host's \
                  path to the device"
+            ),
+            ServerEvent::DeviceFails => f.write_str(
+                "this server keeps failing to use the device, so it cannot lead; check its host's \
+                 path",
             ),
             ServerEvent::BlockHealed(bad) => {
                 write!(f, "healed block {}: its contents were rewritten", bad.blkno)

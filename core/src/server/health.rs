@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::format::Term;
 use crate::format::health_block::{HealthState, KnownReplica, StoredHealth};
 use crate::format::incident::{Incident, IncidentKind, IncidentList};
+use crate::format::snapshots::Snapshot;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ScrubRecord, ServerAnswer};
 use crate::mutant;
@@ -55,6 +56,8 @@ pub(super) struct Borrowed<'a, 'm> {
     pub(super) term: Term,
     pub(super) is_frozen: bool,
     pub(super) volume_blocks: u64,
+    /// `None` until their records have been read.
+    pub(super) snapshots: Option<&'a [Snapshot]>,
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) client_info: &'a ClientInfoTable<'m>,
     pub(super) bad_blocks: &'a mut BadBlocks<'m>,
@@ -164,6 +167,7 @@ impl<'m> HealthWriter<'m> {
         }
 
         self.apply_own(now, cx);
+        self.forget_deleted_snapshots(cx);
         self.apply_requests(cx);
         if self.is_dirty && is_paused {
             return self.retry_at.into();
@@ -230,6 +234,17 @@ impl<'m> HealthWriter<'m> {
         });
     }
 
+    /// Ends the incident about corrupt snapshots once the last of them is gone.
+    fn forget_deleted_snapshots(&mut self, cx: &Borrowed<'_, 'm>) {
+        let kind = IncidentKind::CorruptSnapshots;
+        if let Some(incident) = self.copies.state().stored.incidents.find(kind)
+            && let Some(all) = cx.snapshots
+            && !all.iter().any(|snapshot| incident.names_snapshot(snapshot))
+        {
+            self.edit(|stored| stored.incidents.remove_kind(kind));
+        }
+    }
+
     /// Applies requests, until one must wait for a store.
     fn apply_requests(&mut self, cx: &mut Borrowed<'_, 'm>) {
         while let Some(&(_, change)) = self.queue.front() {
@@ -287,7 +302,7 @@ impl<'m> HealthWriter<'m> {
             Change::Replica(_) => ServerAnswer::NoteReplica,
             Change::Scrub(scrub) => {
                 // Its time is stored last, so that no crash leaves a recent scrub without errors.
-                let time = admin_block::Change::Scrub(scrub.finished_ms.get());
+                let time = admin_block::Change::Scrub(scrub);
                 match result {
                     Err(error) if scrub.findings > 0 => cx.clients.answer(asked, Err(error)),
                     Ok(()) | Err(_) => {

@@ -55,9 +55,12 @@ impl Log<'_> {
         self.errors.pop_front()
     }
 
-    /// Reports that the device has become too small or large enough, and that the server's `slot`
-    /// has entered or left the set of voters.
-    pub(super) fn report_voter(&mut self, slot: Slot, voter: &Voter<'_>) {
+    /// Reports that the device keeps failing or has become too small or large enough, and that the
+    /// server's `slot` has entered or left the set of voters.
+    pub(super) fn report_voter(&mut self, slot: Slot, voter: &mut Voter<'_>) {
+        if voter.poll_failing_device() {
+            self.push(ServerEvent::DeviceFails);
+        }
         let small = voter.small_device();
         if core::mem::replace(&mut self.has_small_device, small.is_some()) != small.is_some() {
             self.push(match small {

@@ -53,22 +53,20 @@ groups:
         annotations:
           summary: "At least 95% of the volume is used."
           remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
-      - alert: OutriderSnapshotOverdue
-        expr: time() - (max_over_time(outrider_snapshot_timestamp_seconds[7d]) > 0) > 26 * 3600
-          and outrider_snapshot_timestamp_seconds
-          and count_over_time((outrider_snapshot_timestamp_seconds
-            > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
-          or outrider_snapshot_timestamp_seconds - time() > 300
-      - alert: OutriderReplicaBehind
-        expr: time() - max by (uuid, label, replica)
-            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 26 * 3600
-          or time() - max by (uuid, label, replica)
-            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 2 * 3600
-          and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
-          or max by (uuid, label, replica) (outrider_replica_timestamp_seconds) - time() > 300
+      - alert: OutriderGoalMissed
+        expr: outrider_goal_missed > 0
+        for: 15m
         annotations:
-          summary: "A replica has no state, or one that is 2 hours old or dated in the future."
-          remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, run `outrider replica retire`, and silence the alert for 7 days."
+          summary: "Fewer servers can take over than the policy wants.
+            Or: The newest snapshot is older than the policy allows.
+            Or: A replica is older than the policy allows, is dated in the future, or is absent.
+            Or: The history of a replica has fewer days than the policy wants.
+            Or: The last scrub is older than the policy allows, or is dated in the future."
+          remedy: "Start another server.
+            Or: Check `outrider-snapshot@.timer`.
+            Or: Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, run `outrider replica retire`.
+            Or: Check the space and the options at the replica's site.
+            Or: Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the controller's log."
       - alert: OutriderReplicaOutdated
         expr: time() - outrider_replica_state_timestamp_seconds > 26 * 3600
           or outrider_replica_state_timestamp_seconds - time() > 300
@@ -78,6 +76,10 @@ groups:
         for: 1h
       - alert: OutriderReplicaDiffers
         expr: outrider_replica_differing_blocks > 0
+          or outrider_condition{condition="replica-differs"} > 0
+        annotations:
+          summary: "A replica reports blocks that differ from the volume's."
+          remedy: "Run `outrider replica verify --fix` on its host, and follow its advice."
       - alert: OutriderDataLost
         expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal|lost-incidents"} > 0
         annotations:
@@ -126,6 +128,12 @@ groups:
         annotations:
           summary: "The volume is closed, so mounts serve only root."
           remedy: "Restore all files, and run `outrider tune --reopen`."
+      - alert: OutriderSnapshotCorrupt
+        expr: outrider_condition{condition="snapshot-corrupt"} > 0
+        for: 15m
+        annotations:
+          summary: "A repair or a scrub has found a snapshot that has lost items."
+          remedy: "Copy what you need from the snapshots that `outrider snapshot list` marks, and delete them."
       - alert: OutriderBadBlocksUnlisted
         expr: outrider_condition{condition="bad-blocks-unlisted"} > 0
         for: 15m
@@ -214,13 +222,13 @@ groups:
         expr: outrider_condition{condition="server-down"} > 0
         for: 5m
         annotations:
-          summary: "A server has stopped without a clean shutdown."
-          remedy: "Start it again."
+          summary: "A server has stopped writing to the device, without a clean shutdown."
+          remedy: "Start it again. If it is running, check its path to the device."
       - alert: OutriderPathFailing
         expr: outrider_condition{condition="path-failing"} > 0
         for: 1m
         annotations:
-          summary: "Within 10 minutes, I/O of a host has failed on blocks that the leader can read."
+          summary: "Within 10 minutes, a mount or a server has failed to use the device."
           remedy: "Repair that host's path to the device. `outrider incidents accept` ends the wait."
       - alert: OutriderSlowDevice
         expr: outrider_condition{condition="slow-device"} > 0
@@ -276,18 +284,6 @@ groups:
         annotations:
           summary: "The snapshots for a replica hold more than half as much space as is free."
           remedy: "Update the replica, or else enlarge the device and run `outrider resize`. Only as a last resort, run `outrider snapshot delete --force`."
-      - alert: OutriderScrubOverdue
-        expr: outrider_condition{condition="scrub-overdue"} > 0
-        for: 60m
-        annotations:
-          summary: "No scrub has finished for 45 days, or the last is dated in the future."
-          remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the controller's log."
-      - alert: OutriderSnapshotMissed
-        expr: outrider_condition{condition="snapshot-missed"} > 0
-        for: 1m
-        annotations:
-          summary: "No host has run the schedule of snapshots in the last whole hour, or day."
-          remedy: "Check `outrider-snapshot@.timer`, or run `outrider snapshot auto --off`."
   # The driver's rules are not generated.
   - name: outrider-csi
     rules:

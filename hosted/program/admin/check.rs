@@ -21,6 +21,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::incident::Incident;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::root::Root;
@@ -88,6 +89,15 @@ impl Checked {
     pub(crate) fn snapshot_name(&self, finding: &Finding) -> Option<&str> {
         let snapshot = self.check.snapshots().iter().find(|it| Some(it.era) == finding.snapshot)?;
         Some(snapshot.spec.name.as_str())
+    }
+
+    /// The incident for the snapshots that have lost items, if there are any.
+    pub(crate) fn corrupt_snapshots(&self, time_ms: u64) -> Option<Incident> {
+        let corrupt = self.findings.iter().filter(|finding| finding.id == Id::SnapshotCorrupt);
+        let eras = BTreeSet::from_iter(corrupt.filter_map(|finding| finding.snapshot));
+        let all = self.check.snapshots().iter();
+        let marked = all.map(|snapshot| (snapshot, eras.contains(&snapshot.era)));
+        Incident::of_corrupt_snapshots(marked, time_ms)
     }
 
     /// What a finding of this check calls for.

@@ -152,7 +152,7 @@ pub(crate) fn leader(reader: &DeviceReader, volume: &Super) -> Result<Option<Lea
 pub(crate) struct VerifiedLeader(Leader);
 
 impl VerifiedLeader {
-    /// The leader with which a mount has a session. The mount has compared the devices itself.
+    /// A leader that a node knows. The node has compared the devices itself.
     pub(crate) fn of_session(leader: Leader) -> VerifiedLeader {
         VerifiedLeader(leader)
     }
@@ -388,6 +388,11 @@ impl<'m> AdminConnection<'m> {
     /// Whether the connection is encrypted, once it has completed a request.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.session.is_encrypted()
+    }
+
+    /// Whether the leader has these features of the protocol, once it has completed a request.
+    pub(crate) fn has_features(&self, features: u64) -> bool {
+        self.session.has_features(features)
     }
 
     /// Requests the volume's space usage.

@@ -64,6 +64,11 @@ pub(crate) fn read(volume: &Volume) -> Result<StoredHealth, Failure> {
     })
 }
 
+/// The request that has the leader store an incident.
+pub(crate) fn report_request(incident: &Incident) -> ClientRequest<'_> {
+    ClientRequest::ReportIncident(incident)
+}
+
 /// Sends one change, without repeating it.
 pub(crate) fn send(
     volume: &Super,
@@ -98,6 +103,14 @@ pub(crate) fn accept(volume: &Volume, seen: &[Incident]) -> Result<(), Failure> 
     let requests = Vec::from_iter(seen.iter().map(ClientRequest::AcceptIncident));
     change(&volume.device, &volume.super_block, &requests).map_err(|why| {
         Failure::new(format!("cannot accept the incidents of {}: {why}", volume.device.name()))
+    })
+}
+
+/// Adds an incident.
+pub(crate) fn add(volume: &Volume, incident: &Incident) -> Result<(), Failure> {
+    let request = ClientRequest::ReportIncident(incident);
+    change(&volume.device, &volume.super_block, &[request]).map_err(|why| {
+        Failure::new(format!("cannot add an incident to {}: {why}", volume.device.name()))
     })
 }
 

@@ -64,13 +64,20 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
     page.add(&m::UNREACHABLE_SERVERS, &[(&[], float(unreachable.len() as u64))]);
     let scrape =
         Scrape { device, leader: answer.as_ref(), clock_ms, unreachable: &unreachable, mount };
-    scrape.show_conditions(&mut page, &Volume { device: reader, super_block: found })?;
+    let on_device = Volume { device: reader, super_block: found };
+    scrape.show_conditions(&mut page, &on_device)?;
     let accounts = mount.and_then(|mount| mount.accounts.as_ref());
     let accounts = accounts.filter(|_| found.has_quotas() && answer.is_some());
     if let Some(listing) = accounts.and_then(|list| list()) {
         quota_metrics::show(&mut page, &listing);
     }
-    if let Some(answer) = answer {
+    if let Some(mut answer) = answer {
+        // A leader knows only the scrubs of its own time.
+        if answer.bad_blocks.scrubbed_ms().is_none()
+            && let Ok(stored) = on_device.admin_state()
+        {
+            answer.bad_blocks.summary.scrub_finished_ms = stored.scrubbed_ms.into();
+        }
         volume(&mut page, &answer);
     }
     if let Some(mount) = mount {

@@ -1,6 +1,7 @@
 //! The passes of a scrub over file data: first the live files, then those of the snapshots.
 
 pub(crate) mod data;
+pub(crate) mod results;
 mod snapshots;
 
 use super::age::Age;

@@ -48,7 +48,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group {
         purpose: "Change a volume",
         shown: Shown::Named,
-        commands: &["resize", "servers", "enable", "trim", "tune", "checksums"],
+        commands: &["resize", "servers", "enable", "trim", "tune", "checksums", "policy"],
     },
     Group {
         purpose: "Monitor",

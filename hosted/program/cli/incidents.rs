@@ -5,7 +5,9 @@ use crate::admin::connection::Target;
 use crate::admin::incidents;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
-use crate::health::incidents::{files, hosts, is_open, kind_name, message, paths, value};
+use crate::health::incidents::{
+    condition_name, files, hosts, is_open, kind_name, message, paths, value,
+};
 use crate::health::names::Names;
 use crate::output::{self, heading, table};
 use crate::volume::metadata::reader::Volume;
@@ -15,6 +17,7 @@ use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// List or accept the losses and errors that nodes have reported.
@@ -38,7 +41,8 @@ enum Action {
     /// Remove incidents from the list, after you have dealt with them.
     ///
     /// This repairs nothing, and a fault that goes on is listed again. A repair ends lost-metadata
-    /// and scrub-errors by itself, so --all leaves those two unless you name them.
+    /// and scrub-errors, and deleting the snapshots ends corrupt-snapshots. So --all leaves those
+    /// three unless you name them.
     Accept {
         /// Accept the incidents of all kinds.
         #[arg(long)]
@@ -48,7 +52,7 @@ enum Action {
         host: Option<String>,
         #[command(flatten)]
         place: Place,
-        /// The kinds to accept.
+        /// The kinds to accept. The name of a condition stands for all its kinds.
         #[arg(value_name = "KIND", required_unless_present = "all", value_parser = kind_names())]
         kinds: Vec<String>,
     },
@@ -64,7 +68,9 @@ struct Place {
 }
 
 fn kind_names() -> PossibleValuesParser {
-    IncidentKind::ALL.map(IncidentKind::name).into_iter().chain(["unknown"]).into()
+    let kinds = IncidentKind::ALL.map(IncidentKind::name).into_iter().chain(["unknown"]);
+    let conditions = BTreeSet::from(IncidentKind::ALL.map(Some).map(condition_name));
+    kinds.chain(conditions).into()
 }
 
 impl Options {
@@ -85,9 +91,16 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
 
     target.check_served()?;
     let is_selected = |incident: &Incident| {
-        let needs_repair =
-            matches!(incident.kind(), Some(IncidentKind::LostMetadata | IncidentKind::ScrubErrors));
-        let is_named = kinds.iter().any(|kind| kind == kind_name(incident));
+        let needs_repair = matches!(
+            incident.kind(),
+            Some(
+                IncidentKind::LostMetadata
+                    | IncidentKind::ScrubErrors
+                    | IncidentKind::CorruptSnapshots
+            )
+        );
+        let names = [kind_name(incident), condition_name(incident.kind())];
+        let is_named = kinds.iter().any(|kind| names.contains(&kind.as_str()));
         is_named || *all && !needs_repair
     };
     let is_meant = |incident: &&Incident| {

@@ -16,6 +16,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("deploy/doctor.md", &["doctor"]),
     ("deploy/fencing.md", &["fenced", "reserve"]),
     ("operate/monitoring.md", &["status"]),
+    ("operate/policy.md", &["policy"]),
     ("operate/scrubbing.md", &["scrub"]),
     ("operate/stopping.md", &["umount"]),
     ("operate/performance.md", &["top"]),

@@ -4,13 +4,14 @@
 //!
 //! * The command does not write to the device. The leader rewrites the recoverable blocks.
 //! * Only a complete check is recorded as a scrub. Bad blocks are reported in any case.
+//! * On a volume with checksums, a scrub is complete only once it has verified all file data.
 //! * With `--all`, a failure on one volume does not keep the others from being scrubbed.
 
 use super::check;
 use super::check::{check_with_progress, parse_rate};
-use crate::admin::bad_blocks::{self, Reported};
 use crate::admin::check::{CLEAN, Checked, ERRORS, OPERATIONAL_ERROR, Remedy};
 use crate::admin::connection::Target;
+use crate::admin::scrub::results::{self, MetadataScrub, Reported};
 use crate::admin::scrub::{Request, data};
 use crate::failure::Failure;
 use crate::output;
@@ -34,7 +35,8 @@ const CORRECTED: u8 = 1;
 /// contents are available from other blocks, and `outrider status` shows the rest.
 ///
 /// With --data, it then verifies the file data that has checksums, through a mount on this host. It
-/// lists the paths and the bad ranges of each corrupt file.
+/// lists the paths and the bad ranges of each corrupt file. On a volume with checksums, only such a
+/// scrub counts as complete for `outrider status`, and only once it has read all files.
 ///
 /// Exit codes follow fsck(8): 0 clean, 1 nothing is lost and no repair is needed, 4 errors left, 8
 /// the scrub failed or is incomplete.
@@ -85,15 +87,16 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         let target = Target::find(path).map_err(failed)?;
         return target.check_served().and_then(|()| scrub(options, &target)).map_err(failed);
     }
-    let (targets, mut status) = (Target::all_mounted().map_err(failed)?, CLEAN);
+    let targets = Target::all_mounted().map_err(failed)?;
+
     // The data of one volume can take weeks, so all metadata comes first.
-    for Target { device, .. } in &targets {
-        status |= scrub_metadata(options, device, &mut Value::Null)
-            .unwrap_or_else(|failure| log_failure(&failure));
-    }
-    Ok(targets
-        .iter()
-        .fold(status, |status, target| status | scrub_data(options, target, &mut Value::Null)))
+    let metadata = |target: &Target| {
+        scrub_metadata(options, &target.device, &mut Value::Null)
+            .unwrap_or_else(|failure| log_failure(&failure))
+    };
+    let statuses = Vec::from_iter(targets.iter().map(metadata));
+    let data = |(target, status)| status | scrub_data(options, target, status, &mut Value::Null);
+    Ok(targets.iter().zip(statuses).map(data).fold(CLEAN, |all, status: u8| all | status))
 }
 
 fn log_failure(failure: &Failure) -> u8 {
@@ -107,15 +110,16 @@ fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
         data::open(&options.request(), target)?;
     }
     let mut value = Value::Null;
-    let status = scrub_metadata(options, &target.device, &mut value)?
-        | scrub_data(options, target, &mut value);
+    let mut status = scrub_metadata(options, &target.device, &mut value)?;
+    status |= scrub_data(options, target, status, &mut value);
     if options.json { output::show(&value, true).map(|()| status) } else { Ok(status) }
 }
 
-/// Does what `--data` asks for, like [`scrub_metadata`].
-fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
+/// Does what `--data` asks for, like [`scrub_metadata`], which has returned `metadata_status`.
+fn scrub_data(options: &Options, target: &Target, metadata_status: u8, value: &mut Value) -> u8 {
     let files = if options.data { data::open(&options.request(), target) } else { Ok(None) };
-    let scrub = |files| data::scrub(&options.request(), &target.device, &files);
+    let has_metadata = metadata_status & OPERATIONAL_ERROR == 0;
+    let scrub = |files| data::scrub(&options.request(), &target.device, &files, has_metadata);
     match files.and_then(|files| files.map(scrub).transpose()) {
         Ok(Some((code, data))) => {
             value["data"] = data;
@@ -130,7 +134,7 @@ fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
 fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result<u8, Failure> {
     let reader = DeviceReader::open_with_retries(device)?;
     let (volume, name) = (reader.volume()?, reader.name());
-    if options.request().skips(name, || bad_blocks::last_scrub_ms(&reader, &volume))? {
+    if options.request().skips(name, || results::last_metadata_scrub_ms(device))? {
         return Ok(CLEAN);
     }
     reader.check_up()?;
@@ -141,8 +145,8 @@ fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result
     let (errors, is_complete) = (checked.errors(), checked.is_complete());
     let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
     let blocks = checked.bad_blocks();
-    let record = is_complete.then_some(record);
-    let reported = bad_blocks::report(&reader, &volume, &blocks, record);
+    let scrub = MetadataScrub { record, corrupt_snapshots: checked.corrupt_snapshots(clock_ms()) };
+    let reported = results::report(&reader, &volume, &blocks, is_complete.then_some(&scrub));
     reader.check_up()?;
     let reported = match reported {
         Ok(Reported::AllBut(left)) => Ok(left),

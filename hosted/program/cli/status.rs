@@ -5,6 +5,8 @@
 //! * Every query to a mount has a short timeout, because operators run this command when one hangs.
 //! * The text, the JSON and the exit code all derive from one [`Observations`].
 
+mod goals;
+mod monitored;
 mod show;
 
 use super::each_volume::{self, Report};
@@ -19,16 +21,16 @@ use crate::health::evidence::Evidence;
 use crate::health::names::{Names, plain};
 use crate::health::observations::Observations;
 use crate::health::retained::Retained;
-use crate::health::servers::why_no_leader;
+use crate::health::servers::{listening_hint, why_no_leader};
 use crate::health::verdict::{Finding, evaluate};
 use crate::health::wait_paths::WaitPaths;
-use crate::health::{bad_blocks, incidents, replicas, silence, trouble};
+use crate::health::{bad_blocks, incidents, policy, replicas, silence, trouble};
 use crate::output::{self, CLEAR};
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use crate::volume::metadata::journals;
 use crate::volume::metadata::reader::Volume;
-use crate::volume::servers::{self, SlotState};
+use crate::volume::servers::{self, ServerSlot, SlotState};
 use clap::Args;
 use outrider_core::format::key::Key;
 use outrider_core::format::quorum::Slot;
@@ -36,6 +38,7 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use outrider_hosted::sys::host::{self, show_id};
+use outrider_hosted::sys::log;
 use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -43,6 +46,8 @@ use std::time::Duration;
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
+/// Exit code of `--brief` when there is no verdict. Monitoring systems know it as UNKNOWN.
+pub(super) const UNKNOWN: u8 = 3;
 /// Refresh interval of `--watch`.
 const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 
@@ -52,13 +57,17 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// listed with their version and the volume features that they support.
 ///
 /// Exits with 0 if the leader responds, and 3 otherwise. With --brief: 0 healthy, 1 degraded, 2
-/// down.
+/// down, 3 the volume cannot be examined. --brief also examines a volume whose mount in /etc/fstab
+/// is missing. The command must be able to read the device, so it usually needs root.
 ///
 /// healthy means that no request is blocked, that every client and every server that was started
-/// is reachable, and that no node has reported a loss or a recent error. See outrider incidents.
+/// is reachable, that no node has reported a loss or a recent error, and that the volume meets its
+/// goals. See outrider incidents and outrider policy.
 ///
 /// degraded means that files are usable, but requests are blocked or fail, or soon will, or a part
-/// has failed. See conditions.md in the manual. Advice changes no exit code.
+/// has failed, or a goal is missed. See conditions.md in the manual.
+///
+/// Advice changes no exit code.
 ///
 /// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
 /// quorum block is corrupt.
@@ -73,13 +82,22 @@ pub(crate) struct Options {
     /// Print only the state and the problems, and return the state as the exit code, for
     /// monitoring.
     #[arg(long, conflicts_with = "json")]
-    brief: bool,
+    pub(super) brief: bool,
     /// Refresh every two seconds until interrupted.
     #[arg(long)]
     watch: bool,
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     /// Default: each volume that is mounted on this host, with the highest exit code.
     pub(super) path: Option<PathBuf>,
+    /// Report only the goals of the policy.
+    #[arg(skip)]
+    is_for_policy: bool,
+}
+
+/// Observes a volume as for its status, and reports its policy.
+pub(super) fn run_for_policy(path: &Path, json: bool) -> Result<u8, Failure> {
+    let path = Some(path.to_owned());
+    report(&Options { json, brief: false, watch: false, path, is_for_policy: true }, "")
 }
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
@@ -98,10 +116,29 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 
 /// Collects and prints the status once. `before` is printed first.
 fn report(options: &Options, mut before: &str) -> Result<u8, Failure> {
-    let between = if options.brief { "" } else { "\n" };
+    if options.brief {
+        return report_briefly(options, before);
+    }
     each_volume::run(options.path.as_deref(), options.json, |target| {
-        report_volume(options, target, before).inspect(|_| before = between)
+        report_volume(options, target, before).inspect(|_| before = "\n")
     })
+}
+
+/// The same for `--brief`, whose failures must not look like a state.
+fn report_briefly(options: &Options, mut before: &str) -> Result<u8, Failure> {
+    let unknown = |failure| Failure { status: UNKNOWN, ..failure };
+    let mut examine = |target: Result<Target, Failure>| {
+        let report = report_volume(options, target?, std::mem::take(&mut before));
+        report.map(|(status, _)| status)
+    };
+    if let Some(path) = &options.path {
+        return examine(monitored::at(path)).map_err(unknown);
+    }
+
+    let status = |target| {
+        examine(target).inspect_err(|failure| log::command_error(&failure.what)).unwrap_or(UNKNOWN)
+    };
+    Ok(monitored::all().map_err(unknown)?.into_iter().map(status).max().unwrap_or(UNKNOWN))
 }
 
 fn report_volume(options: &Options, target: Target, before: &str) -> Result<Report, Failure> {
@@ -128,10 +165,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
     let voters = servers::watch(&reader, &super_block, leads)?;
-    let standbys = voters.iter().filter(|at| at.state == SlotState::Running);
-    let is_asked = |slot: Slot| leader.is_some_and(|leader| leader.term.slot() == slot.number());
-    let standbys = standbys.filter(|at| !is_asked(at.slot));
-    let unreachable = reachability::unreachable(standbys.map(|at| (at.slot, at.at)));
+    let Probed { unreachable, listening } = probe_servers(&voters, leader.as_ref());
     let host = host::machine(&super_block).ok().map(|machine| machine.host);
     let device = target.device.display().to_string();
     let is_down = |leader: &Leader| {
@@ -148,7 +182,9 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         (Err(why), Some(leader)) if !is_down(leader) => {
             format!("the server at {} is not responding: {why}", leader.endpoint)
         }
-        (Err(_), leader) => why_no_leader(&device, &voters, leader.is_some()),
+        (Err(_), leader) => {
+            why_no_leader(&device, &voters, leader.is_some()) + &listening_hint(&listening)
+        }
         (Ok(_), _) => String::new(),
     };
     let slowest_read = reader.slowest_read();
@@ -167,6 +203,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         unservable: unservable.as_deref(),
         device: &device,
         is_closed: super_block.is_closed(),
+        has_checksums: super_block.has_checksums(),
+        listening: &listening,
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
         unreachable: &unreachable,
@@ -187,6 +225,9 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         },
         clock_ms: answered_ms.unwrap_or_else(host::clock_ms),
     };
+    if options.is_for_policy {
+        return goals::report(&observations, options.json);
+    }
     let verdict = evaluate(&observations);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
@@ -246,10 +287,34 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         "incidents": incidents,
         "retained": evidence.retained.iter().map(Retained::value).collect::<Value>(),
         "replicas": replicas::value(&observations),
+        "policy": policy::value(&observations),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });
     Ok((status, Some(value)))
+}
+
+/// The servers whose addresses contradict their quorum blocks.
+struct Probed {
+    /// Standbys that are running, and accept no connection.
+    unreachable: Vec<Slot>,
+    /// Servers that seem down, and accept one.
+    listening: Vec<Slot>,
+}
+
+/// Connects to each server that should be running, except a running `leader`.
+fn probe_servers(voters: &[ServerSlot], leader: Option<&Leader>) -> Probed {
+    let is_asked = |slot: Slot| leader.is_some_and(|leader| leader.term.slot() == slot.number());
+    let in_state = |state| voters.iter().filter(move |voter| voter.state == state);
+    let standbys = in_state(SlotState::Running).filter(|voter| !is_asked(voter.slot));
+    let probed = standbys.chain(in_state(SlotState::Down));
+    let silent = reachability::unreachable(probed.map(|voter| (voter.slot, voter.at)));
+
+    let slots = |state| in_state(state).map(|voter| voter.slot);
+    Probed {
+        unreachable: slots(SlotState::Running).filter(|slot| silent.contains(slot)).collect(),
+        listening: slots(SlotState::Down).filter(|slot| !silent.contains(slot)).collect(),
+    }
 }
 
 /// The slots whose servers run as processes on this host, including embedded servers.

@@ -2,7 +2,8 @@
 //!
 //! It uses an admin connection, because a mount that has withdrawn or was evicted has no session,
 //! and a standby never has one. A host that has lost its device cannot read the quorum blocks, so a
-//! mount's reporter asks the leader that the mount is connected to.
+//! mount's reporter asks the leader that the mount is connected to, and a server's tries the other
+//! servers.
 //!
 //! # Invariants
 //!
@@ -13,7 +14,6 @@ use crate::admin::connection::{self, VerifiedLeader};
 use crate::admin::incidents;
 use crate::volume::device::DeviceReader;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::ClientRequest;
 use outrider_core::quorum::Leader;
 use outrider_hosted::sys::fault::OUTBOX;
 use outrider_hosted::sys::log;
@@ -30,7 +30,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest delay of an exit or a reload.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the thread. `connected` returns the leader with which this process has a session.
+/// Starts the thread. `connected` returns a leader to try without reading the device, if any.
 pub(crate) fn start(
     device: &Path,
     volume: &Super,
@@ -65,7 +65,7 @@ impl Reporter {
             let incident = OUTBOX.next();
             let leader =
                 connected().map(VerifiedLeader::of_session).map_or_else(|| self.find(), Ok);
-            let request = ClientRequest::ReportIncident(&incident);
+            let request = incidents::report_request(&incident);
             let sent = leader.and_then(|leader| incidents::send(&self.volume, &leader, &request));
 
             if sent == Ok(Ok(())) {

@@ -16,6 +16,7 @@ mod event_log;
 pub(crate) mod io_lifetime;
 mod link;
 mod main_loop;
+mod peers;
 pub(crate) mod setup;
 
 use super::embedded_server::FAILED;
@@ -45,13 +46,16 @@ use outrider_hosted::platform::node::Runner;
 use outrider_hosted::platform::pause::{start_detection, warn_if_undetectable};
 use outrider_hosted::platform::requirements;
 use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sync::locked;
 use outrider_hosted::sys::control::{self, log_filter::Role};
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::{self};
 use outrider_hosted::sys::priority;
 use outrider_hosted::sys::signals::Signals;
+use peers::Peers;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -154,13 +158,16 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let log = EventLog::new(slot, config.listen.map_or(configured, Endpoint::from));
     let keeper =
         start_keeper(device, &volume, Duty::Server, pump.device_mut().barrier(), &node_waker)?;
-    let (mut driver, outcome) = ServerDriver::new(config, log, watchdog, fence_queue, &main_waker);
+    let peers = Arc::new(Mutex::new(Peers::new(&volume, slot)));
+    let (mut driver, outcome) =
+        ServerDriver::new(config, log, watchdog, fence_queue, Arc::clone(&peers), &main_waker);
     driver.keeper = keeper;
     let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;
     if let Some(metrics) = metrics {
         metrics.serve(device.to_owned(), || None).map_err(failed)?;
     }
-    incident_reporter::start(device, &volume, || None).map_err(failed)?;
+    incident_reporter::start(device, &volume, move || locked(&peers).next_candidate())
+        .map_err(failed)?;
     address::follow_name(runner.handle(), slot, address).map_err(failed)?;
     let node = runner.handle();
     let on_result = move |client, is_fenced| {

@@ -22,9 +22,6 @@ use std::time::{Duration, Instant};
 
 /// Time for reading the trees when there is no leader.
 const TREES_TIMEOUT: Duration = Duration::from_secs(2);
-/// A monthly scrub is overdue after this time, which allows for its random delay and its duration.
-const OVERDUE_DAYS: u64 = 45;
-const DAY_S: u64 = 24 * 3600;
 
 fn repair(device: &str) -> String {
     format!(
@@ -107,36 +104,6 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
     })
 }
 
-/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: the
-/// volume may be older than its admin block.
-pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
-    let stored_ms = observations.stored.scrubbed_ms;
-    let last_ms = answer.bad_blocks.scrubbed_ms().unwrap_or(0).max(stored_ms);
-    let age = match Age::of_ms(last_ms, observations.clock_ms) {
-        Age::Past(age) if stored_ms == 0 => {
-            age.min(Duration::from_millis(answer.status.leading_ms))
-        }
-        Age::Past(age) => age,
-        Age::Future(lead) => {
-            return Some(format!(
-                "the last scrub is dated {} in the future, so its age is unknown; synchronize the \
-                 clocks with NTP, and run `{scrub}`",
-                duration(lead),
-                scrub = command!("outrider scrub {}", observations.device)
-            ));
-        }
-    };
-
-    let days = age.as_secs() / DAY_S;
-    (days >= OVERDUE_DAYS).then(|| {
-        format!(
-            "no scrub has finished for at least {days} days; run `{scrub}`, and check `systemctl \
-             status outrider-scrub.timer`",
-            scrub = command!("outrider scrub {}", observations.device)
-        )
-    })
-}
-
 /// What keeps any server from serving, as far as the root and the trees show it in time.
 pub(crate) fn unservable(device: &str, volume: &Volume) -> Option<String> {
     let began = Instant::now();
@@ -170,6 +137,14 @@ pub(crate) fn unservable(device: &str, volume: &Volume) -> Option<String> {
     })
 }
 
+/// The command for a complete scrub.
+pub(super) fn scrub_command(observations: &Observations<'_>) -> String {
+    match observations.has_checksums {
+        true => command!("outrider scrub --data {}", observations.device).to_string(),
+        false => command!("outrider scrub {}", observations.device).to_string(),
+    }
+}
+
 /// All listed blocks if there are several, and the last scrub.
 pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> String {
     let list = &answer.bad_blocks;
@@ -182,30 +157,44 @@ pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> St
     if let healed @ 1.. = list.summary.healed.get() {
         text += &format!("Bad blocks that this leader has healed: {healed}.\n");
     }
+    text + &last_scrub(observations, list)
+}
+
+/// The lines about the last scrub. Its metadata is apart if the data has not followed.
+fn last_scrub(observations: &Observations<'_>, list: &BadBlockList) -> String {
     let when = |ms| match Age::of_ms(ms, observations.clock_ms) {
         Age::Past(age) => format!("{} ago", duration(age)),
         Age::Future(_) => "dated in the future".to_owned(),
     };
-    text + &match (list.scrubbed_ms(), observations.stored.scrubbed_ms) {
-        (None, 0) => "Last scrub: none that this leader knows of.\n".to_owned(),
-        (None, ms) => format!("Last scrub: {}, under an earlier leader.\n", when(ms)),
-        (Some(ms), _) => {
-            let errors = plural(list.summary.scrub_findings, "error");
-            format!("Last scrub: {}, {errors} to repair.\n", when(ms))
-        }
+    let errors = plural(list.summary.scrub_findings, "error");
+    let complete_ms = list.scrubbed_ms().unwrap_or(observations.stored.scrubbed_ms);
+    let metadata_ms = u64::from(observations.stored.metadata_scrubbed_s) * 1000;
+
+    if metadata_ms > complete_ms {
+        let complete = if complete_ms == 0 { "none".to_owned() } else { when(complete_ms) };
+        format!(
+            "Last scrub of the metadata: {}, {errors} to repair.\nLast complete scrub, with the \
+             data: {complete}.\n",
+            when(metadata_ms)
+        )
+    } else if complete_ms == 0 {
+        "Last scrub: none that this leader knows of.\n".to_owned()
+    } else {
+        format!("Last scrub: {}, {errors} to repair.\n", when(complete_ms))
     }
 }
 
 /// The list as JSON.
 pub(crate) fn value(list: &BadBlockList) -> Value {
     let summary = &list.summary;
-    let scrub = |ms| json!({ "finished_ms": ms, "errors": summary.scrub_findings.get() });
+    let errors = summary.scrub_findings.get();
+    let scrub = json!({ "finished_ms": list.scrubbed_ms(), "errors": errors });
     json!({
         "listed": list.blocks.iter().map(block).collect::<Value>(),
         "found": summary.found.get(),
         "healed": summary.healed.get(),
         "unlisted": summary.overflow.get(),
-        "scrub": list.scrubbed_ms().map(scrub),
+        "scrub": (list.scrubbed_ms().is_some() || errors > 0).then_some(scrub),
     })
 }
 

@@ -128,6 +128,11 @@ impl BadFiles {
         BadFiles { files, heirs: heirs.unwrap_or_default(), has_more, error }
     }
 
+    /// Why the admin block cannot be read, if it cannot.
+    pub(crate) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.files.is_empty() && !self.has_more
     }

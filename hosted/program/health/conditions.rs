@@ -8,6 +8,7 @@
 //! * A `check` only reads the observations, so it never waits.
 
 use super::observations::Observations;
+use super::policy::goal::Goal;
 use super::{
     bad_blocks, bad_data, clients, exports, incidents, mounts, replicas, schedule, servers,
     silence, space, trouble,
@@ -41,8 +42,7 @@ impl Severity {
 pub(super) enum Alert {
     /// A generated one, which fires when the gauge has been set for this many minutes.
     AfterMinutes(u32),
-    /// This one of `alerts/basic.yaml`. It needs no gauge, which older exporters and the server
-    /// image lack.
+    /// This one of `alerts/basic.yaml`. Most need no gauge, which the server image lacks.
     Basic(&'static str),
 }
 
@@ -75,6 +75,9 @@ impl Condition {
         }
     }
 }
+
+/// The one alert for all goals of the policy.
+const GOAL_MISSED: Alert = Alert::Basic("OutriderGoalMissed");
 
 /// All conditions, in the order in which they are reported.
 pub(crate) const CONDITIONS: &[Condition] = &[
@@ -126,6 +129,17 @@ pub(crate) const CONDITIONS: &[Condition] = &[
                  loss.",
         alert: Alert::Basic("OutriderDataLost"),
         check: Always(incidents::data_lost),
+    },
+    Condition {
+        name: "snapshot-corrupt",
+        severity: Severity::Degraded,
+        summary: "A repair or a scrub has found a snapshot that has lost items.",
+        remedy: "Copy what you need from the snapshots that `outrider snapshot list` marks, and \
+                 delete them.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(|seen, leader| {
+            Vec::from_iter(incidents::corrupt_snapshots(seen, leader))
+        }),
     },
     Condition {
         name: "metadata-healing",
@@ -284,8 +298,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "server-down",
         severity: Severity::Degraded,
-        summary: "A server has stopped without a clean shutdown.",
-        remedy: "Start it again.",
+        summary: "A server has stopped writing to the device, without a clean shutdown.",
+        remedy: "Start it again. If it is running, check its path to the device.",
         alert: Alert::AfterMinutes(5),
         check: WithLeader(|seen, _| servers::missing(seen)),
     },
@@ -300,7 +314,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "path-failing",
         severity: Severity::Degraded,
-        summary: "Within 10 minutes, I/O of a host has failed on blocks that the leader can read.",
+        summary: "Within 10 minutes, a mount or a server has failed to use the device.",
         remedy: "Repair that host's path to the device. `outrider incidents accept` ends the wait.",
         alert: Alert::AfterMinutes(1),
         check: Always(incidents::path_failing),
@@ -395,29 +409,53 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(replicas::holding),
     },
     Condition {
-        name: "replica-behind",
-        severity: Severity::Advice,
-        summary: "A replica has no state, or one that is 2 hours old or dated in the future.",
-        remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it \
-                 is retired, run `outrider replica retire`, and silence the alert for 7 days.",
-        alert: Alert::Basic("OutriderReplicaBehind"),
-        check: WithLeader(|seen, _| replicas::behind(seen)),
+        name: "replica-differs",
+        severity: Severity::Degraded,
+        summary: "A replica reports blocks that differ from the volume's.",
+        remedy: "Run `outrider replica verify --fix` on its host, and follow its advice.",
+        alert: Alert::Basic("OutriderReplicaDiffers"),
+        check: WithLeader(|seen, _| replicas::differing(seen)),
     },
     Condition {
-        name: "scrub-overdue",
-        severity: Severity::Advice,
-        summary: "No scrub has finished for 45 days, or the last is dated in the future.",
-        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the \
-                 controller's log.",
-        alert: Alert::AfterMinutes(60),
-        check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::overdue(seen, leader))),
+        name: "standby-missing",
+        severity: Severity::Degraded,
+        summary: "Fewer servers can take over than the policy wants.",
+        remedy: "Start another server.",
+        alert: GOAL_MISSED,
+        check: WithLeader(|seen, leader| Goal::Standbys.cases(seen, leader)),
     },
     Condition {
         name: "snapshot-missed",
-        severity: Severity::Advice,
-        summary: "No host has run the schedule of snapshots in the last whole hour, or day.",
-        remedy: "Check `outrider-snapshot@.timer`, or run `outrider snapshot auto --off`.",
-        alert: Alert::AfterMinutes(1),
-        check: WithLeader(|seen, leader| Vec::from_iter(schedule::missed(seen, leader))),
+        severity: Severity::Degraded,
+        summary: "The newest snapshot is older than the policy allows.",
+        remedy: "Check `outrider-snapshot@.timer`.",
+        alert: GOAL_MISSED,
+        check: WithLeader(|seen, leader| Goal::SnapshotAge.cases(seen, leader)),
+    },
+    Condition {
+        name: "replica-behind",
+        severity: Severity::Degraded,
+        summary: "A replica is older than the policy allows, is dated in the future, or is absent.",
+        remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it \
+                 is retired, run `outrider replica retire`.",
+        alert: GOAL_MISSED,
+        check: WithLeader(|seen, leader| Goal::ReplicaAge.cases(seen, leader)),
+    },
+    Condition {
+        name: "history-short",
+        severity: Severity::Degraded,
+        summary: "The history of a replica has fewer days than the policy wants.",
+        remedy: "Check the space and the options at the replica's site.",
+        alert: GOAL_MISSED,
+        check: WithLeader(|seen, leader| Goal::History.cases(seen, leader)),
+    },
+    Condition {
+        name: "scrub-overdue",
+        severity: Severity::Degraded,
+        summary: "The last scrub is older than the policy allows, or is dated in the future.",
+        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the \
+                 controller's log.",
+        alert: GOAL_MISSED,
+        check: WithLeader(|seen, leader| Goal::ScrubAge.cases(seen, leader)),
     },
 ];

@@ -5,6 +5,7 @@
 
 use crate::failure::Failure;
 use crate::volume::device::uuid;
+use crate::volume::find::by_label;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve, unescape};
 use std::fs;
@@ -16,6 +17,13 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Entry {
     source: String,
     pub(crate) at: PathBuf,
+}
+
+impl Entry {
+    /// The device that it names.
+    pub(crate) fn device(&self) -> Result<PathBuf, Failure> {
+        by_label::resolve(self.source.as_ref())
+    }
 }
 
 /// The entries that are not in the mount table. A host need not have an fstab.

@@ -13,6 +13,8 @@
 use super::names::{Names, duration, plain};
 use super::observations::Observations;
 use crate::admin::age::Age;
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::snapshots::is_ready;
 use crate::volume::metadata::paths::Paths;
 use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
 use outrider_util::command;
@@ -40,11 +42,33 @@ fn age(incident: &Incident, clock_ms: u64) -> Option<Duration> {
 
 /// Whether an entry keeps the volume degraded.
 pub(crate) fn is_open(incident: &Incident, clock_ms: u64) -> bool {
-    incident.is_loss() || age(incident, clock_ms).is_none_or(|age| age < RECENT)
+    let is_recent = age(incident, clock_ms).is_none_or(|age| age < RECENT);
+    // The policy says how long a replica may fail.
+    incident.is_loss() || is_recent && incident.kind() != Some(IncidentKind::ReplicaError)
 }
 
 pub(crate) fn kind_name(incident: &Incident) -> &'static str {
     incident.kind().map_or("unknown", IncidentKind::name)
+}
+
+/// The condition under which a kind is shown. `None` is a kind of a later version.
+pub(crate) fn condition_name(kind: Option<IncidentKind>) -> &'static str {
+    match kind {
+        Some(
+            IncidentKind::LostWrite
+            | IncidentKind::LostChanges
+            | IncidentKind::LostJournal
+            | IncidentKind::LostIncidents,
+        )
+        | None => "data-lost",
+        Some(IncidentKind::LostMetadata | IncidentKind::ScrubErrors) => "metadata-lost",
+        Some(IncidentKind::CorruptSnapshots) => "snapshot-corrupt",
+        Some(IncidentKind::FailedIo) => "path-failing",
+        Some(IncidentKind::FailedCall) => "calls-failing",
+        Some(IncidentKind::ArchiverError) => "archiver-failing",
+        Some(IncidentKind::ReplicaError) => "replica-behind",
+        Some(IncidentKind::Error) => "node-error",
+    }
 }
 
 /// The hosts of an entry, if any is known.
@@ -73,14 +97,16 @@ fn describe(incident: &Incident, seen: &Observations<'_>) -> String {
         Some(IncidentKind::LostWrite) => ("has lost acknowledged writes", "time"),
         Some(IncidentKind::LostChanges) => ("may have lost unsynced changes", "time"),
         Some(IncidentKind::LostJournal) => ("has lost its last syncs", "time"),
-        Some(IncidentKind::FailedIo) => {
-            ("has failed to use blocks that the leader can read", "time")
-        }
+        Some(IncidentKind::FailedIo) => ("has failed to use the device", "time"),
         Some(IncidentKind::FailedCall) => ("has failed calls with EIO", "call"),
         Some(IncidentKind::ArchiverError) => ("has an archiver that cannot work", "report"),
+        Some(IncidentKind::ReplicaError) => ("has failed an update", "time"),
         Some(IncidentKind::Error) => ("has logged an error", "error"),
         Some(
-            IncidentKind::LostMetadata | IncidentKind::ScrubErrors | IncidentKind::LostIncidents,
+            IncidentKind::LostMetadata
+            | IncidentKind::ScrubErrors
+            | IncidentKind::LostIncidents
+            | IncidentKind::CorruptSnapshots,
         )
         | None => ("has reported a loss", "time"),
     };
@@ -135,6 +161,40 @@ pub(super) fn data_lost(seen: &Observations<'_>) -> Vec<String> {
     let remedy = "check the device, and search the hosts' logs for losses";
     all.extend(problems(seen, &[Some(IncidentKind::LostIncidents)], remedy));
     all
+}
+
+/// The snapshots that have lost items, as far as they still exist.
+pub(super) fn corrupt_snapshots(seen: &Observations<'_>, leader: &LeaderStatus) -> Option<String> {
+    let incident = seen.health.incidents.find(IncidentKind::CorruptSnapshots)?;
+    let Ok(all) = &leader.snapshots else {
+        return Some(message(incident));
+    };
+
+    let corrupt =
+        all.iter().filter(|snapshot| is_ready(snapshot) && incident.names_snapshot(snapshot));
+    let names = Vec::from_iter(corrupt.map(|snapshot| snapshot.spec.name.as_str()));
+    let subject = match names[..] {
+        [] => return None,
+        [only] => format!("the snapshot {only} has"),
+        [oldest, .., newest] => format!("{} snapshots from {oldest} to {newest} have", names.len()),
+    };
+
+    let remedy = match names[..] {
+        _ if incident.flags & Incident::MORE_FILES != 0 => {
+            let check = command!("outrider check {}", seen.device);
+            format!("delete those that `{check}` names, because the others are sound")
+        }
+        [only] => {
+            format!("run `{}`", command!("outrider snapshot delete {} {}", seen.device, only))
+        }
+        _ => format!(
+            "delete those that `{}` marks",
+            command!("outrider snapshot list {}", seen.device)
+        ),
+    };
+    Some(format!(
+        "{subject} lost items, so some files there give EIO; copy what you need, and {remedy}"
+    ))
 }
 
 /// The hosts that cannot use the device.

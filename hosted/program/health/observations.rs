@@ -24,6 +24,8 @@ pub(crate) struct Observations<'a> {
     /// The device, as it is passed to commands.
     pub(crate) device: &'a str,
     pub(crate) is_closed: bool,
+    /// File data can have checksums, so a complete scrub verifies it.
+    pub(crate) has_checksums: bool,
     /// The volume has that feature.
     pub(crate) has_snapshots: bool,
     /// The leader's status, or the reason why there is none.
@@ -33,6 +35,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) voters: &'a [ServerSlot],
     /// The standbys that are running, and that this host cannot reach.
     pub(crate) unreachable: &'a [Slot],
+    /// The servers that accept connections, although they do not write their quorum blocks.
+    pub(crate) listening: &'a [Slot],
     /// The files that evicted clients may still write.
     pub(crate) retained: &'a [Retained],
     /// The space that metadata lacks, because the free space is fragmented.

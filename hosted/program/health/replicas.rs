@@ -4,6 +4,7 @@
 //! is known by its snapshots, and is as old as the oldest. See
 //! `docs/protect/replicas.md`.
 
+use super::incidents;
 use super::names::duration;
 use super::observations::Observations;
 use crate::admin::age::Age;
@@ -11,31 +12,49 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::size;
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::health_block::ReplicaReport;
+use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_core::format::snapshots::Snapshot;
-use outrider_util::command;
-use outrider_util::shell::Name;
 use serde_json::{Value, json};
 use std::time::Duration;
-
-/// The age from which a replica is behind: eight runs of its timer.
-const BEHIND: Duration = Duration::from_hours(2);
+use zerocopy::FromZeros;
 
 /// A replica, and how far it has got.
-struct Progress<'a> {
-    name: &'a str,
+pub(super) struct Progress<'a> {
+    pub(super) name: &'a str,
     /// The time of its state, or of its first attempt.
-    time_s: i64,
-    has_state: bool,
+    pub(super) time_s: i64,
+    pub(super) has_state: bool,
+    pub(super) report: ReplicaReport,
     oldest: Option<&'a Snapshot>,
 }
 
 impl Progress<'_> {
-    fn age(&self, seen: &Observations<'_>) -> Age {
+    pub(super) fn age(&self, seen: &Observations<'_>) -> Age {
         Age::of_s(self.time_s, (seen.clock_ms / 1000).cast_signed())
     }
 
+    /// Why its last update has failed, if it has said so and that is still listed.
+    pub(super) fn last_error(&self, seen: &Observations<'_>) -> Option<String> {
+        let is_own = |incident: &&Incident| {
+            incident.kind() == Some(IncidentKind::ReplicaError)
+                && incident.host() == self.name.as_bytes()
+                && incident.flags & Incident::MORE_HOSTS == 0
+        };
+        let incident = seen.health.incidents.iter().find(is_own);
+        incident.filter(|_| self.has_failed()).map(incidents::message)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.report.flags & ReplicaReport::FAILED != 0
+    }
+
+    fn differs(&self) -> bool {
+        self.report.flags & ReplicaReport::DIFFERS != 0
+    }
+
     /// How far it is behind, if that is known.
-    fn behind(&self, seen: &Observations<'_>) -> Option<Duration> {
+    pub(super) fn behind(&self, seen: &Observations<'_>) -> Option<Duration> {
         let age = self.age(seen).past()?;
         self.has_state.then_some(age)
     }
@@ -46,10 +65,11 @@ impl Progress<'_> {
 }
 
 /// All replicas, beginning with the one that is furthest behind.
-fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
+pub(super) fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
     let with_snapshots = seen.leader.ok().and_then(LeaderStatus::replicas).unwrap_or_default();
     let mut all = Vec::from_iter(with_snapshots.into_iter().map(|Replica { name, oldest }| {
-        Progress { name, time_s: oldest.spec.time_s, has_state: true, oldest: Some(oldest) }
+        let report = ReplicaReport::new_zeroed();
+        Progress { name, time_s: oldest.spec.time_s, has_state: true, report, oldest: Some(oldest) }
     }));
 
     if seen.leader.is_ok() {
@@ -60,6 +80,7 @@ fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
                 name,
                 time_s: known.time_s.get(),
                 has_state: known.has_state(),
+                report: known.report,
                 oldest,
             });
         }
@@ -69,32 +90,16 @@ fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
     all
 }
 
-/// Reports the replicas that have no state, an old one, or one that is dated in the future.
-pub(super) fn behind(seen: &Observations<'_>) -> Vec<String> {
-    let describe = |replica: &Progress<'_>| {
-        let name = replica.name;
-        let remedy = format!(
-            "check outrider-replica@.timer and `outrider replica status` on its host, or if it is \
-             retired, run `{retire}`",
-            retire = command!("outrider replica retire {} {}", seen.device, Name(name))
-        );
-        match replica.age(seen) {
-            Age::Future(lead) => Some(format!(
-                "the replica {name:?} is dated {} in the future, so its age is unknown; \
-                 synchronize the clocks with NTP, and update it",
-                duration(lead)
-            )),
-            Age::Past(age) if !replica.has_state => Some(format!(
-                "the replica {name:?} has finished no update in {}; {remedy}",
-                duration(age)
-            )),
-            Age::Past(age) if age < BEHIND => None,
-            Age::Past(age) => {
-                Some(format!("the replica {name:?} is {} behind; {remedy}", duration(age)))
-            }
-        }
+/// Reports the replicas whose comparison with the volume has left differences.
+pub(super) fn differing(seen: &Observations<'_>) -> Vec<String> {
+    let describe = |replica: Progress<'_>| {
+        format!(
+            "the replica {:?} differs from the volume; run `outrider replica verify --fix` on its \
+             host, which names the files",
+            replica.name
+        )
     };
-    all(seen).iter().filter_map(describe).collect()
+    all(seen).into_iter().filter(Progress::differs).map(describe).collect()
 }
 
 /// Reports the replicas whose snapshots are on the way to filling the volume.
@@ -131,6 +136,10 @@ pub(crate) fn value(seen: &Observations<'_>) -> Value {
             "created": replica.oldest.map(|snapshot| snapshot.spec.time_s),
             "has_state": replica.has_state,
             "behind_seconds": replica.behind(seen).map(|age| age.as_secs()),
+            "update_failed": replica.has_failed(),
+            "last_error": replica.last_error(seen),
+            "differs": replica.differs(),
+            "history_days": Some(replica.report.covered_days).filter(|days| *days > 0),
         })
     };
     if seen.leader.is_ok_and(|leader| leader.snapshots.is_ok()) {

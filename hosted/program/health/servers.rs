@@ -6,6 +6,7 @@
 use super::names::duration;
 use super::observations::Observations;
 use crate::volume::servers::{ServerSlot, SlotState};
+use outrider_core::format::quorum::Slot;
 use outrider_util::command;
 use outrider_util::shell::Words;
 use std::net::SocketAddr;
@@ -52,6 +53,16 @@ pub(crate) fn why_no_leader(device: &str, voters: &[ServerSlot], has_led: bool) 
     )
 }
 
+/// What follows that explanation if a server that seems down accepts connections.
+pub(crate) fn listening_hint(listening: &[Slot]) -> String {
+    listening.first().map_or_else(String::new, |slot| {
+        format!(
+            ". The address of slot {slot} accepts connections; if that is this volume's server, \
+             check its host's path to the device"
+        )
+    })
+}
+
 /// The remedy for a corrupt quorum block.
 fn remedy(device: &str, voter: &ServerSlot) -> String {
     let slot = voter.slot;
@@ -92,12 +103,20 @@ pub(super) fn slow(observations: &Observations<'_>) -> Option<String> {
     })
 }
 
-/// Servers that are down without a clean shutdown.
+/// Servers that have stopped writing their quorum blocks, without a clean shutdown.
 pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
     let is_missing = |voter: &&ServerSlot| voter.state == SlotState::Down;
     let describe = |voter: &ServerSlot| {
         let slot = voter.slot.number();
         let device = observations.device;
+        if observations.listening.contains(&voter.slot) {
+            return format!(
+                "the server of slot {slot} ({}) accepts connections, but does not write to the \
+                 device and cannot take over; check its host's path to the device, and that its \
+                 process is not paused",
+                voter.at
+            );
+        }
         format!(
             "the server of slot {slot} ({}) is down and cannot take over; run `{start}` on its \
              host",

@@ -102,4 +102,4 @@ fn summary(answer: &LeaderStatus) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

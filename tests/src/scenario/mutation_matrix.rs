@@ -144,6 +144,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         }
         HealthBlockNotLoaded | IncidentAnsweredEarly => Script(incidents::REMEMBERED),
         BadSectorBlamesHost => Script(incidents::PATHS),
+        DeviceFailuresUnreported => Script(incidents::IDLE_PATHS),
+        MetadataCompletesScrub => Script(incidents::SCRUB_PARTS),
         CorruptHealthBlockIsEmpty => Script(incidents::CORRUPT),
         LostBlocksNotStored => Script(bad_blocks::LOSS_REMEMBERED),
         AttemptRenewsReplica => Core("only_a_success_renews_a_replica"),
@@ -175,6 +177,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         OutdatedScheduleStored | SnapshotChangesUncounted => Script(snapshots::holds::STORED),
         FloorNotRaised => Script(snapshots::FULL),
         ScheduleKeepsNoOldState => Hosted("state_from_before_an_accident_stays_for_three_days"),
+        HistoryDeletesInVain | HistoryYieldsToUpdate => {
+            Hosted("no_clone_goes_in_vain_and_one_from_three_days_ago_stays")
+        }
         FullVolumeKeepsBase => Script(snapshots::replicas::BASE_REPLACED),
         OverwriteReserveUnused | OverwriteReserveServesGrowth | ReloadForgetsOverwriteReserve => {
             Script(snapshots::overwrites::RESERVE)
@@ -455,6 +460,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | ProtectionAssumed
         | SnapshotDroppedUnasked
         | CorruptSnapshotHoldsNothing
+        | RepairForgetsCorruptSnapshots
         | ReusedSnapshotStaysPublic => Test("careless_repairs_of_snapshots_are_caught"),
         RepairAdoptsDeadRun => Test("adopted_dead_run_is_caught"),
         DuplicateMachineIdFences => Test("duplicate_machine_id_mutant_is_caught"),
@@ -539,6 +545,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         | AbandonedUpdateResumes
         | AbandonIgnoresOlderCopy
         | RebaseDiscardsNamed
+        | SourceNotTold
+        | SourceTrustsReplica
+        | LossesLeftBehind
+        | ClonesNotCorrected
+        | CloneCorrectedBlindly
         | TrimKeepsCursor => Test("replica_mutants_are_caught"),
         RepairRootBeforeFlush => Test("repair_root_before_flush_is_caught"),
         RepairReplaysCommittedEntry => Test("replayed_committed_entry_is_caught"),

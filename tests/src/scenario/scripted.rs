@@ -208,6 +208,8 @@ pub const ALL: &[Script] = &[
     bad_blocks::LOSS_REMEMBERED,
     incidents::REMEMBERED,
     incidents::PATHS,
+    incidents::IDLE_PATHS,
+    incidents::SCRUB_PARTS,
     incidents::CORRUPT,
     clones::POWER_CUTS,
     clones::RANDOM,

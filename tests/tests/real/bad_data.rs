@@ -370,14 +370,16 @@ fn files_without_room_count_until_a_scrub_has_listed_all() {
 }
 
 #[test]
-fn time_of_a_scrub_is_stored() {
+fn time_of_a_scrub_of_the_metadata_is_stored() {
     let volume = Volume::unprivileged(1);
     let (mut server, began_ms) = (volume.serve(), clock_ms());
     volume.succeeds(&["scrub", "volume"]);
     server.stop();
     let (mut block, device) = (AdminBlock::new_zeroed(), File::open(volume.device()).unwrap());
     device.read_exact_at(block.as_mut_bytes(), ADMIN_BLKNOS[0].0 * 4096).unwrap();
-    assert!((began_ms..=clock_ms()).contains(&block.scrubbed_ms.get()));
+    let metadata_s = u64::from(block.metadata_scrubbed_s.get());
+    assert!((began_ms / 1000..=clock_ms() / 1000).contains(&metadata_s));
+    assert_eq!(block.scrubbed_ms.get(), 0, "the data was not verified");
 }
 
 #[test]

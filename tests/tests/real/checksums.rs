@@ -303,6 +303,37 @@ fn existing_volume_gets_checksums_in_use() {
 }
 
 #[test]
+fn scrub_is_complete_only_once_it_has_verified_all_data() {
+    let Some(site) = Site::new(&[]) else { return };
+    site.sh("for name in a b c d; do cp good one/$name; done; sync one");
+    let timestamp = || site.sh("$O metrics two | grep ^outrider_scrub_timestamp_seconds || :");
+    let last = site.path("one/d").metadata().unwrap().ino();
+
+    for partial in [
+        "$O scrub one",
+        &format!("$O scrub --data --from {last} one"),
+        "timeout 3 $O scrub --data --min-age 30 --rate 64K one || [ $? = 124 ]",
+    ] {
+        site.sh(partial);
+        assert_eq!(timestamp(), "", "{partial}");
+        site.sh("$O status two | grep 'Last complete scrub, with the data: none'");
+    }
+
+    // The timer continues at the last file, long after the interruption.
+    let (name, record) = ("scoutfs.hide.outrider.data_scrub", format!("1 {last}"));
+    let volume = api::Volume::open(site.path("one")).unwrap();
+    volume.setxattr(api::ROOT, name, record.as_bytes(), api::XattrMode::Any).unwrap();
+    drop(volume);
+    site.sh("$O scrub --data --min-age 30 one; $O status two | grep 'Last scrub: .* ago'");
+    let complete = timestamp();
+    assert_ne!(complete, "");
+
+    site.sh("$O scrub one");
+    assert_eq!(timestamp(), complete);
+    site.finish();
+}
+
+#[test]
 fn answers_say_what_they_did_not_examine() {
     let Some(site) = Site::new(&["-O", "^checksums"]) else { return };
     site.sh("mkdir one/dir; cp good one/dir/old; ln one/dir/old one/twin; ln -s .. one/up");

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 const MANUAL: &str = include_str!("../../../docs/reference/conditions.md");
 
 /// The conditions that must outlast the leader.
-const LOSSES: [&str; 3] = ["data-lost", "metadata-lost", "bad-data"];
+const LOSSES: [&str; 4] = ["snapshot-corrupt", "data-lost", "metadata-lost", "bad-data"];
 
 /// Makes a test of each row: `module::cause, setup => condition, words of its text;`.
 macro_rules! table {
@@ -59,7 +59,10 @@ table! {
     gate {
         servers::only_server_dies, PLAIN => "no-leader", "no server is running";
         servers::standby_dies, TWO_SLOTS => "server-down", "the server of slot 1";
+        servers::standby_is_shut_down, TWO_SLOTS => "standby-missing", "has 0 standbys";
         servers::standby_is_partitioned, TWO_SLOTS => "server-unreachable", "slot 1";
+        servers::standby_loses_its_path, FAULTY_STANDBY => "path-failing", "to use the device";
+        servers::leader_loses_its_path, FAULTY_LEADER => "path-failing", "to use the device";
         servers::leader_loses_its_carrier, OWN_LINK => "link-down", "check its cable";
         servers::volume_is_frozen, PLAIN => "frozen", "writers wait";
         servers::volume_is_closed, PLAIN => "closed", "serve only root";
@@ -81,10 +84,13 @@ table! {
         device::write_is_lost_before_an_unmount, FAULTY => "data-lost", "in /file";
         device::write_is_lost_without_a_leader, FAULTY => "data-lost", "in /file";
         device::health_block_is_corrupt, PLAIN => "data-lost", "the health block was corrupt";
-        device::host_loses_its_path, FAULTY => "path-failing", "that the leader can read";
+        device::host_loses_its_path, FAULTY => "path-failing", "has failed to use the device";
+        device::idle_host_loses_its_path, SHORT_LEASE => "path-failing", "failed to use the device";
         device::file_data_is_corrupt, PLAIN => "bad-data", "1 file (/file)";
         device::item_block_is_lost, FRAGILE => "metadata-lost", "fail with EIO";
         device::scrub_finds_errors, FRAGILE => "metadata-lost", "the last scrub found";
+        device::repair_keeps_a_corrupt_snapshot, FRAGILE => "snapshot-corrupt", "snapshot monday";
+        device::scrub_finds_corrupt_snapshots, FRAGILE => "snapshot-corrupt", "monday to tuesday";
         device::many_blocks_are_lost, FRAGILE => "bad-blocks-unlisted", "no room";
         device::last_scrub_is_old, CLOCKS => "scrub-overdue", "at least 50 days";
 
@@ -93,12 +99,17 @@ table! {
         space::volume_is_nearly_full, LARGE => "nearly-full", "delete files";
         space::calls_lack_space, LARGE => "no-space", "ago on /second: delete files";
         space::free_space_is_fragmented, LARGE => "fragmented", "of large files";
+        space::policy_wants_snapshots, SNAPSHOTS => "snapshot-missed", "from the last 1 h";
         space::schedule_lacks_space, SNAPSHOTS => "snapshot-failed", "for lack of space";
         space::schedule_deletes_early, CLOCKS => "snapshots-deleted-early", "1 snapshot";
 
         replicas::base_holds_space, SNAPSHOTS => "replica-holds-space", "update the replica";
         replicas::replica_is_abandoned, CLOCKS => "replica-behind", "behind";
         replicas::base_is_deleted, CLOCKS => "replica-behind", "has finished no update";
+        replicas::updates_fail, CLOCKS => "replica-behind", "1 h; its last error: \"the source has";
+        replicas::replica_rots, SNAPSHOTS => "replica-differs", "differs from the volume";
+        replicas::source_rots, SNAPSHOTS => "bad-data", "1 file (/file)";
+        replicas::old_clone_is_deleted, CLOCKS => "history-short", "has only 1 d";
         replicas::replica_is_dated_ahead, CLOCKS => "replica-behind", "in the future";
     }
     nightly {
@@ -131,9 +142,12 @@ const HERE: Setup = Setup { observer: "one", ..PLAIN };
 const FSTAB: Setup = Setup { has_fstab: true, ..PLAIN };
 const FAULTY: Setup = Setup { faulty: Some(site::Node::Mount), ..PLAIN };
 const FAULTY_HERE: Setup = Setup { observer: "one", ..FAULTY };
+const SHORT_LEASE: Setup = Setup { recovery_ms: "24000", ..FAULTY };
 const STUCK: Setup = Setup { faulty: FAULTY.faulty, ..EVICTING };
 const STUCK_HERE: Setup = Setup { observer: "one", ..STUCK };
 const FAULTY_SERVER: Setup = Setup { faulty: Some(site::Node::Server), ..PLAIN };
+const FAULTY_LEADER: Setup = Setup { slots: 2, ..FAULTY_SERVER };
+const FAULTY_STANDBY: Setup = Setup { faulty: Some(site::Node::Standby), ..TWO_SLOTS };
 
 /// What the operator does about a finding.
 type Remedy = Box<dyn FnOnce(&mut Site, &Finding)>;
@@ -154,6 +168,10 @@ impl Row {
     fn run(&self) {
         let Some(mut site) = Site::new(self.setup) else { return };
         let listed = manual().find(|listed| listed.name == self.condition).unwrap();
+        if self.setup.slots > 1 {
+            // The row starts the standby.
+            site.sh("outrider policy set two --standbys none");
+        }
         let before = site.await_health();
 
         let remedy = (self.cause)(&mut site);

@@ -293,6 +293,7 @@ fn volume_that_has_grown_moves_without_loss() {
     let Some(site) = site() else { return };
     site.sh(&format!(
         "mkdir one/project; $O quota set one/project --bytes 3M; cp good one/project/b
+        $O policy set one --replica-age 3h
         truncate -s 512M volume; $O resize one; head -c 260M /dev/zero >two/large; {SYNC}
         [ $(stat -c %s replica) = $(stat -c %s volume) ]; echo last >one/last; {SYNC}"
     ));
@@ -305,7 +306,8 @@ fn volume_that_has_grown_moves_without_loss() {
         &format!(
             "set -e; $O replica demote volume; $O replica demote volume | grep already
             $O replica sync replica -- $O replica serve volume
-            $O replica promote replica {promote}; $O check --snapshots replica"
+            $O replica promote replica {promote}; $O check --snapshots replica
+            $O repair --no-undo replica; $O policy show replica | grep '^replica-age *3 h *set'"
         ),
     );
     assert_fails(dir, "$O replica sync replica -- $O replica serve volume", "if it was promoted");

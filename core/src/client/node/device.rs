@@ -100,6 +100,12 @@ impl<'m> Mount<'m> {
         core::mem::take(&mut self.flushes.has_failed)
     }
 
+    /// Whether the mount has kept failing to read a device that the leader uses. While that lasts,
+    /// this is true again each minute.
+    pub fn poll_failing_device(&mut self) -> bool {
+        self.link.poll_failing_device()
+    }
+
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
         self.freeze.on_completed(&done.op);
         if !matches!(done.op, BlockOp::Flush) {

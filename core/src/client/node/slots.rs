@@ -335,6 +335,8 @@ pub(super) struct Body<'m> {
     pub(super) failures: u8,
     /// The time without progress, for reports.
     pub(super) idle_ms: u32,
+    /// It has asked for far more space than is free.
+    pub(super) is_oversized: bool,
 }
 
 impl Body<'_> {
@@ -352,6 +354,7 @@ impl Body<'_> {
             is_initializing: false,
             failures: 0,
             idle_ms: 0,
+            is_oversized: false,
         }
     }
 }

@@ -107,6 +107,8 @@ impl Trouble {
             (Ok(_), Some(series)) => series.is_relieved |= series.op == op,
             // The mount adds checksums by itself, if there is space.
             _ if body.deletes.is_some() || matches!(body.request.op, Op::Checksums(_)) => {}
+            // Otherwise any user could degrade the volume.
+            _ if body.is_oversized => {}
             (Err(OpError::NoSpace), series) => {
                 let (count, first_at) = series
                     .as_ref()

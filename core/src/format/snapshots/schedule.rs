@@ -1,4 +1,5 @@
-//! The schedule of the automatic snapshots. Commands interpret it, and the leader only stores it.
+//! The schedule of the automatic snapshots, and the volume's policy. Commands interpret them, and
+//! the leader only stores them.
 
 use super::VIEWS_MAX;
 use crate::{mutant, record};
@@ -33,8 +34,12 @@ record! {
         early_count: U32,
         /// The hours since 1970 in the names of the last of those snapshots, then zeros.
         early_hours: [U32; 8],
+        /// The volume's policy: the standbys, the seconds for the age of the newest snapshot and of
+        /// each replica, the days of a replica's history, and the seconds for the age of the last
+        /// scrub. 0 means the default, and 2^32 - 1 no goal.
+        goals: [U32; 5],
         /// Zero. A command keeps these bytes as they are.
-        reserved: [u8; 52],
+        reserved: [u8; 32],
         /// The directories other than the root that new snapshots have views of, then zeros.
         views: [U64; VIEWS_MAX - 1],
     }

@@ -142,6 +142,8 @@ pub const FEATURE_LARGE_LOCK_TABLES: u64 = 1 << 5;
 pub const FEATURE_BLOCKS: u64 = 1 << 16;
 /// In [`Hello::features`]: all records after the greeting are encrypted and authenticated.
 pub const FEATURE_ENCRYPTION: u64 = 1 << 18;
+/// In [`Hello::features`]: a scrub may report [one part](super::message::ScrubScope) at a time.
+pub const FEATURE_SCRUB_PARTS: u64 = 1 << 30;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -52,7 +52,9 @@ pub use activity::{
     AWAITED_LOCKS_MAX, Activity, ActivityQuery, ActivityRecord, AwaitedLockRecord,
     EXPORT_RECORDS_MAX, ExportRecord, TrafficRecord,
 };
-pub use bad_block::{BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict};
+pub use bad_block::{
+    BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, ScrubScope, Verdict,
+};
 pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
 pub use compact::{
     AT_ONCE_MAX, COMPACT_CHANGE_MAX, COMPACT_DROP_TOMBSTONES, COMPACT_INPUTS_MAX,
@@ -248,7 +250,8 @@ messages! {
         /// * Reply: a `BadBlockSummary`, then the block's `BadBlockRecord` if there is one.
         ListBadBlocks = 21, SHARED.for_admin(),
             (from: u64) -> (entry: BadBlockEntry);
-        /// Reports that a scrub has read all metadata and reported all bad blocks.
+        /// Reports that a scrub has read all metadata and reported all bad blocks, or that it has
+        /// verified all file data.
         ///
         /// * Request: a `ScrubRecord`.
         /// * Reply: nothing, once the findings are durable, and the leader has tried to store the
@@ -464,7 +467,8 @@ messages! {
         /// * Reply and errors: as for [`Kind::ReportIncident`].
         AcceptIncident = 63, ONE.term_scoped().for_admin(),
             (incident: &'p Incident) -> ();
-        /// Notes that an update of a replica has begun or succeeded, or that it is retired.
+        /// Notes that an update of a replica has begun or succeeded, what it reports, or that it
+        /// is retired.
         ///
         /// * Request: a `KnownReplica`, as on the disk.
         /// * Reply and errors: as for [`Kind::ReportIncident`]; `TooMany` if there is no room.

@@ -19,6 +19,12 @@ macro_rules! with_replica_mutants {
             AttemptRenewsReplica,
             /// A readable range of a file with a bad sector counts as a fault of the reader's host.
             BadSectorBlamesHost,
+            /// A node that keeps failing to use the device reports nothing.
+            DeviceFailuresUnreported,
+            /// A scrub counts as complete before it has verified the file data.
+            MetadataCompletesScrub,
+            /// A repair stores nothing about the corrupt snapshots that it keeps.
+            RepairForgetsCorruptSnapshots,
             /// A replica takes the snapshots of another for its own, if that name begins with its
             /// name.
             ReplicaNameByPrefix,
@@ -92,6 +98,20 @@ macro_rules! with_replica_mutants {
             AbandonIgnoresOlderCopy,
             /// A rebase discards a demoted volume's named snapshots without consent.
             RebaseDiscardsNamed,
+            /// A replica keeps it to itself that its source has bad data.
+            SourceNotTold,
+            /// A source lists the bad data that a replica names, without reading it.
+            SourceTrustsReplica,
+            /// A replica does not take over the losses that its source lists.
+            LossesLeftBehind,
+            /// The clones of a replica do not learn of its bad blocks.
+            ClonesNotCorrected,
+            /// A clone takes the correction for other data at the same address.
+            CloneCorrectedBlindly,
+            /// Clones are deleted although that does not free what is missing.
+            HistoryDeletesInVain,
+            /// An update that does not fit costs the clones from before an unnoticed accident.
+            HistoryYieldsToUpdate,
         }
     };
 }

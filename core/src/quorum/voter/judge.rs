@@ -2,7 +2,7 @@
 
 use super::{
     Check, DeviceProblem, Exclusion, Identity, LeaderState, Loss, ManualFence, Notice, Phase,
-    Refusal, Voter,
+    Refusal, Slots, Voter,
 };
 use crate::format::Term;
 use crate::format::quorum::{ROUND_MAX, Slot, SlotRecord, State};
@@ -97,7 +97,7 @@ impl Voter<'_> {
         self.record_scan();
         self.record_settings();
         self.record_members();
-        self.record_unknown();
+        self.record_unknown(now);
         if let Some(refusal) = self.refusal().or_else(|| self.settings_refusal()) {
             self.refuse(now, refusal);
             return;
@@ -131,18 +131,26 @@ impl Voter<'_> {
     }
 
     /// Updates the read failure state from the last scan.
-    fn record_unknown(&mut self) {
-        match self.unknown_slot() {
-            Some(slot) => {
-                self.reads_failed = self.reads_failed.saturating_add(1);
-                self.device_problem = Some(DeviceProblem::UnreadableSlot(slot));
+    fn record_unknown(&mut self, now: Instant) {
+        let problem = self.unknown_slot().map(|slot| match self.scan.view(slot) {
+            SlotView::Unreadable(error) if self.scan.known() == Slots::NONE => {
+                DeviceProblem::Unreadable(*error)
             }
-            None => {
-                self.reads_failed = 0;
-                if matches!(self.device_problem, Some(DeviceProblem::UnreadableSlot(_))) {
-                    self.device_problem = None;
-                }
-            }
+            _ => DeviceProblem::UnreadableSlot(slot),
+        });
+
+        if problem.is_some() {
+            self.reads_failed = self.reads_failed.saturating_add(1);
+            self.device_problem = problem;
+        } else {
+            self.reads_failed = 0;
+            self.device_problem.take_if(|old| !matches!(old, DeviceProblem::OwnWrite(_)));
+        }
+
+        if matches!(problem, Some(DeviceProblem::Unreadable(_))) {
+            self.device_failures.on_failure(now, self.config.timing.lease());
+        } else if self.writes_failed == 0 {
+            self.device_failures.end();
         }
     }
 

@@ -370,6 +370,7 @@ impl<'m> Voter<'m> {
         self.retry_at = now.plus(self.config.timing.backoff(self.writes_failed));
         self.durable_state = None;
         self.device_problem = Some(DeviceProblem::OwnWrite(error));
+        self.device_failures.on_failure(now, self.config.timing.lease());
         match &self.phase {
             Phase::Claiming { .. } | Phase::Verifying { .. } | Phase::Taking { .. } => {
                 self.withdraw(now);

@@ -183,7 +183,12 @@ impl Server<'_> {
             }
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
-                self.health[0].on_request(asked, health::Change::Scrub(scrub), clients);
+                if scrub.has_metadata() {
+                    self.health[0].on_request(asked, health::Change::Scrub(scrub), clients);
+                } else {
+                    let time = Change::Scrub(scrub);
+                    self.admin_block.on_request(asked, time, volume.blocks(), clients);
+                }
             }
             ClientRequest::ReportIncident(incident) => {
                 self.health[0].on_request(asked, health::Change::Report(*incident), clients);

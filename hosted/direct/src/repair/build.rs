@@ -27,6 +27,7 @@ use crate::read::device::{read_each, requests};
 use crate::read::walk::Tree;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_SNAPSHOTS};
+use outrider_core::format::item::Time;
 use outrider_core::format::layout::RING_BLOCKS;
 use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
 use outrider_core::format::references::{HoldRecord, SharedExtent, SharedRecord};
@@ -64,6 +65,7 @@ pub(crate) struct Build<'a> {
     pub(crate) fixed: &'a Fixed,
     pub(crate) goal: Goal,
     pub(crate) cluster_key: [u8; 32],
+    pub(crate) now: Time,
     /// The blocks that the device failed to write, or to read back.
     pub(crate) unwritable: &'a BTreeSet<BlockNo>,
 }
@@ -159,9 +161,10 @@ impl Build<'_> {
         let bad = state.bad.iter().chain(self.unwritable).chain(cx.device.unreadable());
         let bad: Vec<Extent> = bad.map(|blkno| Extent::new(*blkno, 1)).collect();
         let floor = self.floor(&volume, &records);
+        let corrupt = snapshots.incident(self.now);
         let trees = Trees { manifest: records, shared, snapshots: snapshots.ready };
         let free = write_trees(overlay, space, (&volume, commit), trees, &bad, &mut root)?;
-        self.fixed.write(overlay, &volume, (&root, commit), state.has_reused_blocks)?;
+        self.fixed.write(overlay, &volume, (&root, commit), state.has_reused_blocks, corrupt)?;
         Ok(Built {
             volume,
             runs_converted,

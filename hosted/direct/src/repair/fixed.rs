@@ -18,6 +18,7 @@ use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{self, HEAD_BLKNOS};
 use outrider_core::format::health_block::HealthState;
+use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
 use outrider_core::format::layout::{
     EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO, FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO,
     RING_BLOCKS, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, root_blkno, spare_blkno,
@@ -222,9 +223,17 @@ impl Fixed {
         }
     }
 
-    /// The fixed blocks of a replica whose source has reached this round. None of them counts. The
-    /// replica's state is left to the caller, which must erase it last.
-    pub(crate) fn of_replica(volume: &Super, round_max: u64, admin: &AdminState) -> Fixed {
+    /// The fixed blocks of a replica. None of them counts. The replica's state is left to the
+    /// caller, which must erase it last.
+    pub(crate) fn of_replica(
+        volume: &Super,
+        round: u64,
+        admin: &AdminState,
+        losses: IncidentList,
+    ) -> Fixed {
+        let mut health = HealthState::default();
+        health.stored.incidents = losses;
+
         let state = STATE_BLKNOS[0]..STATE_BLKNOS[1].plus(STATE_BLOCKS);
         mutant!(PromotionErasesStateEarly => let state = SUPER_BLKNO..SUPER_BLKNO);
         let fixed = (0..FIRST_BLKNO.0).map(BlockNo).filter(|blkno| !state.contains(blkno));
@@ -232,14 +241,14 @@ impl Fixed {
             slots: [Ok(None); SLOTS],
             root: None,
             commit_max: 0,
-            round_max,
+            round_max: round,
             lost_roots: Vec::new(),
             rootless: Vec::new(),
             is_super_lost: true,
             is_spare_lost: true,
             is_super_overwritten: true,
             to_erase: fixed.chain(volume.root_blknos()).collect(),
-            health: HealthState::default(),
+            health,
             admin: Some(admin.clone()),
             is_replica: true,
         }
@@ -400,6 +409,7 @@ impl Fixed {
         volume: &Super,
         (root, commit): (&RootBlock, CommitNo),
         is_closing: bool,
+        corrupt_snapshots: Option<Incident>,
     ) -> Result<(), Error> {
         let mut write =
             |stage, blkno, block: &Block| overlay.write(stage, blkno, std::slice::from_ref(block));
@@ -436,7 +446,8 @@ impl Fixed {
 
         let mut health = self.health.clone();
         health.stored.forget_repaired();
-        if health.stored != self.health.stored {
+        corrupt_snapshots.inspect(|incident| health.stored.incidents.add(incident));
+        if self.is_replica || health.stored != self.health.stored {
             health.version_mut().advance(Term::NONE);
             for blkno in HealthState::copies(Slot::ALL[0]) {
                 health.seal(&mut block, &volume.volume(), blkno);
@@ -455,6 +466,26 @@ impl Fixed {
             write(stage, blkno, &block)?;
         }
         Ok(())
+    }
+
+    /// The copies of a health block that names these corrupt snapshots, in the order of their
+    /// writes. There are none if the stored one does.
+    pub(crate) fn health_with(&self, volume: &Super, corrupt: &Incident) -> Vec<(BlockNo, Block)> {
+        let kind = IncidentKind::CorruptSnapshots;
+        let mut health = self.health.clone();
+        if health.stored.incidents.find(kind).is_some_and(|known| known.files == corrupt.files) {
+            return Vec::new();
+        }
+
+        health.stored.incidents.remove_kind(kind);
+        health.stored.incidents.add(corrupt);
+        health.version_mut().advance(Term::NONE);
+        let seal = |blkno| {
+            let mut block = Block::ZERO;
+            health.seal(&mut block, &volume.volume(), blkno);
+            (blkno, block)
+        };
+        HealthState::copies(Slot::ALL[0]).map(seal).into()
     }
 
     /// The new record of a slot: stopped, and confirming the new root. The first voter always has

@@ -109,6 +109,8 @@ pub fn salvage(
 /// Unless the volume is clean, `confirm` gets the report and the number of blocks to write before
 /// the first write, and again if a later plan has other losses. It decides whether the old contents
 /// are saved. If it returns `None`, the result is [`Error::Cancelled`].
+///
+/// A volume that is clean except for corrupt snapshots gets only an incident that names them.
 pub fn repair(
     device: &mut dyn Device,
     overlay: &mut Overlay<'_>,
@@ -122,6 +124,11 @@ pub fn repair(
     };
     with_retries(device, progress, |device, meter| {
         let done = plan_and_apply(device, overlay, &mut request, &mut confirm, meter)?;
+        for (blkno, block) in &done.health {
+            let written = device.write(*blkno, std::slice::from_ref(block));
+            written.map_err(|error| Error::Write { blkno: *blkno, error })?;
+            device.flush().map_err(Error::Flush)?;
+        }
         let report = Report { avoided: request.unwritable.into_iter().collect(), ..done.report };
         done.still_bad.map_or(Ok(report), |blkno| Err(Error::StillBad(blkno)))
     })

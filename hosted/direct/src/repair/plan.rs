@@ -22,10 +22,10 @@ use super::run::Run;
 use super::space::reserve_blocks;
 use super::state::{ReplicaState, Search, State};
 use outrider_core::check::{Finding, Id, Problem};
-use outrider_core::format::BlockNo;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::super_block::SuperError;
+use outrider_core::format::{Block, BlockNo};
 use outrider_core::store::reserves::Floors;
 use std::collections::BTreeSet;
 
@@ -53,6 +53,8 @@ pub(crate) struct Planned {
     pub(crate) runs_converted: u64,
     /// Once it is applied, a fixed block that could not be read back.
     pub(crate) still_bad: Option<BlockNo>,
+    /// If the overlay is empty, the health blocks that record what the plan has found.
+    pub(crate) health: Vec<(BlockNo, Block)>,
 }
 
 impl Request<'_> {
@@ -127,7 +129,8 @@ impl Request<'_> {
             if self.options.drops_corrupt_snapshots {
                 state.snapshots.drop_corrupt(cx);
             }
-            let fixed = Fixed::of_replica(&cx.volume, replica.counters.round.get(), &replica.admin);
+            let round = replica.counters.round.get();
+            let fixed = Fixed::of_replica(&cx.volume, round, &replica.admin, replica.losses);
             return self.rebuild(cx, overlay, &fixed, state, None)?.ok_or(Error::NoManifest);
         }
         let fixed = Fixed::read(cx);
@@ -155,7 +158,10 @@ impl Request<'_> {
                 let notes = std::mem::take(&mut cx.notes);
                 let report =
                     Report { notes, inodes, is_closed: cx.volume.is_closed(), ..Report::default() };
-                return Ok(Planned { report, ..Planned::default() });
+                let corrupt = state.snapshots.incident(self.options.now);
+                let health = corrupt.map(|corrupt| fixed.health_with(&cx.volume, &corrupt));
+                let health = health.unwrap_or_default();
+                return Ok(Planned { report, health, ..Planned::default() });
             }
             if self.goal == Goal::Redundancy && !state.snapshots.ready.is_empty() {
                 return Err(Error::HasSnapshots);
@@ -196,8 +202,10 @@ impl Request<'_> {
             );
         }
         let (files, gaps) = (std::mem::take(&mut plan.files), std::mem::take(&mut plan.gaps));
-        let (inodes, cluster_key) = (plan.inodes, self.options.cluster_key);
-        let build = Build { fixed, goal: self.goal, cluster_key, unwritable: &self.unwritable };
+        let inodes = plan.inodes;
+        let Options { cluster_key, now, .. } = *self.options;
+        let build =
+            Build { fixed, goal: self.goal, cluster_key, now, unwritable: &self.unwritable };
         let built = build.run(cx, overlay, state, plan)?;
         // The new holds are checked by other code than that which has derived them.
         let checked = check(
@@ -222,7 +230,7 @@ impl Request<'_> {
             drops_snapshots: built.drops_snapshots,
             ..Report::default()
         };
-        Ok(Some(Planned { report, runs_converted: built.runs_converted, still_bad: None }))
+        Ok(Some(Planned { report, runs_converted: built.runs_converted, ..Planned::default() }))
     }
 
     /// Whether there may be nothing to do, so that it is up to the checker.

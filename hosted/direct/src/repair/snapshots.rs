@@ -24,6 +24,8 @@ use super::writer::Writer;
 use crate::read::walk::Tree;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::incident::Incident;
+use outrider_core::format::item::Time;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::references::{Hold, SharedExtent};
 use outrider_core::format::replica::CountersRecord;
@@ -211,6 +213,14 @@ impl Snapshots {
         for snapshot in self.ready.iter().filter(|it| it.is_corrupt) {
             note_loss(cx, &snapshot.record, "has lost items; it is kept, and some files give EIO");
         }
+    }
+
+    /// The incident by which the volume remembers them.
+    pub(crate) fn incident(&self, now: Time) -> Option<Incident> {
+        mutant!(RepairForgetsCorruptSnapshots => return None);
+        let all = self.ready.iter().map(|snapshot| (&snapshot.record, snapshot.is_corrupt));
+        let time_ms = u64::try_from(now.sec).unwrap_or(0).saturating_mul(1000);
+        Incident::of_corrupt_snapshots(all, time_ms)
     }
 
     /// Drops them.

@@ -143,13 +143,7 @@ impl Annex {
 
     /// Records bad blocks of a file.
     pub(super) fn add(&mut self, mapped: &Mapped, fault: Fault) {
-        let new = BadRange {
-            ino: mapped.ino,
-            first: FileBlock(mapped.first),
-            blkno: mapped.blocks.start(),
-            blocks: mapped.blocks.len().try_into().unwrap_or(u32::MAX),
-            fault,
-        };
+        let new = mapped.as_bad(fault);
         self.own.insert(new);
 
         // A checksum finds a corrupt range again, but nothing would recall the doubt.

@@ -1,5 +1,6 @@
 //! What the operations on a replica need from their caller.
 
+use super::clones::BadBlock;
 use crate::repair::options::Progress;
 
 /// The clock, the entropy and the operator.
@@ -15,4 +16,7 @@ pub trait Host {
 
     /// Reports something that the operator should know, although the work goes on.
     fn warn(&mut self, what: &str);
+
+    /// Tells of blocks that clones of the replica may share, before the replica corrects them.
+    fn on_bad_blocks(&mut self, found: &[BadBlock]);
 }

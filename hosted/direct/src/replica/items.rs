@@ -18,7 +18,7 @@ use crate::read::manifest::Manifest;
 use crate::read::walk::{Place, Tree, Walk};
 use crate::repair::block_map::BlockMap;
 use crate::repair::run::{Record, parse_record};
-use outrider_core::format::bad_data::BadRange;
+use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::block::Volume;
 use outrider_core::format::btree::Node;
 use outrider_core::format::extent::Extent;
@@ -73,6 +73,17 @@ impl Mapped {
         let all = range(self.blocks);
         let part = part.start.max(all.start)..part.end.min(all.end);
         Mapped { first: self.first + (part.start - all.start), blocks: extent(&part), ..*self }
+    }
+
+    /// The entry of a list of bad data for its blocks.
+    pub(super) fn as_bad(&self, fault: Fault) -> BadRange {
+        BadRange {
+            ino: self.ino,
+            first: FileBlock(self.first),
+            blkno: self.blocks.start(),
+            blocks: self.blocks.len().try_into().unwrap_or(u32::MAX),
+            fault,
+        }
     }
 
     /// The positions of its blocks in the file.
@@ -259,7 +270,7 @@ impl<'d> Items<'d> {
     }
 
     /// Whether the entry's file has any of its blocks. An entry without blocks stands for all.
-    fn maps(&self, manifest: &Manifest, entry: &BadRange) -> Result<bool, Error> {
+    pub(super) fn maps(&self, manifest: &Manifest, entry: &BadRange) -> Result<bool, Error> {
         let keys = Key::extent(entry.ino, entry.first)..=Key::extent(entry.ino, FileBlock::MAX);
         let found = manifest.find(keys, &|blkno| self.read(blkno), |key, value| {
             let Mapped { first, blocks, .. } = self.mapped(key, value)?;

@@ -8,8 +8,11 @@
 
 use super::annex::SourceAdmin;
 use super::error::Error;
+use super::report::Report;
 use crate::read::device::REQUEST_BLOCKS;
+use outrider_core::format::bad_data::{BadRange, BadRangeRecord, ENTRIES_MAX};
 use outrider_core::format::extent::Extent;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::layout::{BLOCKS_MAX, SUPER_BLKNO};
 use outrider_core::format::replica::{CountersRecord, is_replica_name};
 use outrider_core::format::root::Root;
@@ -23,8 +26,10 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The version of the protocol.
-pub(super) const VERSION: u32 = 2;
-/// The release before speaks [`VERSION`], but names this one in its first request.
+pub(super) const VERSION: u32 = 3;
+/// That of the release before, which lacks `Report`, `Suspect` and `Incidents`.
+pub(super) const PREVIOUS_VERSION: u32 = 2;
+/// That release names this one in its first request.
 pub(super) const FIRST_NAMED_VERSION: u32 = 1;
 
 const LIST: u8 = 1;
@@ -34,11 +39,15 @@ const COMPARE: u8 = 4;
 const CONFIRM: u8 = 5;
 const MISS_BASE: u8 = 6;
 const ADMIN: u8 = 7;
+const REPORT: u8 = 8;
+const SUSPECT: u8 = 9;
+const INCIDENTS: u8 = 10;
 const REFUSED: u8 = 128;
 const LISTING: u8 = 129;
 const DONE: u8 = 130;
 const BLOCKS: u8 = 131;
 const ADMIN_BLOCK: u8 = 132;
+const INCIDENT_LIST: u8 = 133;
 
 /// The longest reason of a refusal that is sent or shown.
 const REASON_BYTES_MAX: usize = 2048;
@@ -106,6 +115,12 @@ pub(super) enum Request<'a> {
     MissBase,
     /// Asks for the source's schedule and its list of bad data.
     Admin,
+    /// Tells the replica's state.
+    Report(Report),
+    /// Asks the source to read these blocks of its snapshot of this era, and to list the bad ones.
+    Suspect(Era, Vec<BadRange>),
+    /// Asks for the source's incidents.
+    Incidents,
 }
 
 impl<'a> Request<'a> {
@@ -119,6 +134,17 @@ impl<'a> Request<'a> {
             Request::Confirm(era) => body.extend([&[CONFIRM][..], &era.0.to_le_bytes()].concat()),
             Request::MissBase => body.push(MISS_BASE),
             Request::Admin => body.push(ADMIN),
+            Request::Incidents => body.push(INCIDENTS),
+            Request::Report(report) => {
+                body.push(REPORT);
+                report.emit(body);
+            }
+            Request::Suspect(era, ranges) => {
+                body.extend([&[SUSPECT][..], &era.0.to_le_bytes()].concat());
+                for range in ranges {
+                    body.extend(range.emit().as_bytes());
+                }
+            }
             Request::Compare(pieces) => body.extend([&[COMPARE], pieces.as_bytes()].concat()),
         }
     }
@@ -139,6 +165,9 @@ impl<'a> Request<'a> {
             }
             (&MISS_BASE, []) => Some(Request::MissBase),
             (&ADMIN, []) => Some(Request::Admin),
+            (&INCIDENTS, []) => Some(Request::Incidents),
+            (&REPORT, rest) => Report::parse(rest).map(Request::Report),
+            (&SUSPECT, rest) => parse_suspects(rest),
             (&COMPARE, rest) => <[Piece]>::ref_from_bytes(rest).ok().and_then(|pieces| {
                 let lengths = || pieces.iter().map(|piece| piece.extent().len());
                 let fits =
@@ -149,6 +178,14 @@ impl<'a> Request<'a> {
         };
         parsed.ok_or(INVALID)
     }
+}
+
+fn parse_suspects(bytes: &[u8]) -> Option<Request<'static>> {
+    let (era, rest) = U32::read_from_prefix(bytes).ok()?;
+    let records = <[BadRangeRecord]>::ref_from_bytes(rest).ok()?;
+    let ranges =
+        records.iter().map(|record| BadRange::parse(record).ok()).collect::<Option<_>>()?;
+    (records.len() <= ENTRIES_MAX).then_some(Request::Suspect(Era(era.get()), ranges))
 }
 
 /// What a source has at one instant.
@@ -338,6 +375,7 @@ pub(super) enum Answer<'a> {
     /// one byte for each block, 1 if it is unreadable, and by the blocks.
     Blocks(&'a [u8]),
     Admin(Box<SourceAdmin>),
+    Incidents(Box<IncidentList>),
 }
 
 impl<'a> Answer<'a> {
@@ -353,6 +391,7 @@ impl<'a> Answer<'a> {
                 body.push(ADMIN_BLOCK);
                 admin.emit(body);
             }
+            Answer::Incidents(list) => body.extend([&[INCIDENT_LIST], list.as_bytes()].concat()),
             Answer::Blocks(bytes) => {
                 body.push(BLOCKS);
                 body.extend_from_slice(bytes);
@@ -369,6 +408,10 @@ impl<'a> Answer<'a> {
             (&DONE, []) => Ok(Answer::Done),
             (&ADMIN_BLOCK, rest) => {
                 Ok(Answer::Admin(Box::new(SourceAdmin::parse(rest).ok_or(INVALID)?)))
+            }
+            (&INCIDENT_LIST, rest) => {
+                let list = IncidentList::read_from_bytes(rest).map_err(|_| INVALID)?;
+                Ok(Answer::Incidents(Box::new(list)))
             }
             (&BLOCKS, rest) => Ok(Answer::Blocks(rest)),
             _ => Err(INVALID),

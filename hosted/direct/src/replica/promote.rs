@@ -82,6 +82,7 @@ fn read(
         counters: state.record.counters,
         is_final,
         admin,
+        losses: *state.losses(),
         live: Cell::new(None),
     })
 }

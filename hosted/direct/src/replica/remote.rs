@@ -14,9 +14,11 @@ use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::items::Blocks;
-use super::message::{self, Answer, Listing, Piece, Request, UNKNOWN, VERSION};
+use super::message::{self, Answer, Listing, PREVIOUS_VERSION, Piece, Request, UNKNOWN, VERSION};
 use crate::read::device::{Device, REQUEST_BLOCKS, requests};
+use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::snapshots::Era;
 use outrider_core::format::{Block, BlockNo};
 use std::collections::VecDeque;
@@ -37,6 +39,8 @@ impl<T: Read + Write> Pipe for T {}
 pub struct Remote<'p> {
     pipe: &'p mut dyn Pipe,
     nonce: [u8; 16],
+    /// The version of the protocol, once the source has answered.
+    version: Option<u32>,
     /// The hash of the last request.
     last: Hash,
     request: Vec<u8>,
@@ -62,6 +66,7 @@ impl<'p> Remote<'p> {
         Remote {
             pipe,
             nonce,
+            version: None,
             last: Hash::default(),
             request: Vec::new(),
             answer: Vec::new(),
@@ -72,13 +77,41 @@ impl<'p> Remote<'p> {
 
     /// What the source has now.
     pub fn list(&mut self) -> Result<Listing, Error> {
-        let hash = self.send(&Request::List { version: VERSION, nonce: self.nonce })?;
-        match receive(self.pipe, hash, &mut self.answer)? {
-            Answer::Listing(listing) => Ok(*listing),
-            Answer::Refused(_) | Answer::Done | Answer::Blocks(_) | Answer::Admin(_) => {
-                Err(UNEXPECTED)
+        match self.list_in(self.version.unwrap_or(VERSION)) {
+            Err(Error::Refused(why)) if why.starts_with("it speaks version") => {
+                self.list_in(PREVIOUS_VERSION)
             }
+            listed => listed,
         }
+    }
+
+    fn list_in(&mut self, version: u32) -> Result<Listing, Error> {
+        let hash = self.send(&Request::List { version, nonce: self.nonce })?;
+        let Answer::Listing(listing) = receive(self.pipe, hash, &mut self.answer)? else {
+            return Err(UNEXPECTED);
+        };
+        self.version = Some(version);
+        Ok(*listing)
+    }
+
+    /// Whether the source takes reports and suspects, and tells its incidents.
+    pub(super) fn takes_reports(&self) -> bool {
+        self.version == Some(VERSION)
+    }
+
+    /// Has the source read these blocks of its snapshot of this era, and list the bad ones.
+    pub fn suspect(&mut self, era: Era, ranges: &[BadRange]) -> Result<(), Error> {
+        self.command(&Request::Suspect(era, ranges.to_vec()))
+    }
+
+    /// The source's incidents, unless its version does not tell them.
+    pub(super) fn incidents(&mut self) -> Result<Option<Box<IncidentList>>, Error> {
+        if !self.takes_reports() {
+            return Ok(None);
+        }
+        let hash = self.send(&Request::Incidents)?;
+        let answer = receive(self.pipe, hash, &mut self.answer)?;
+        if let Answer::Incidents(list) = answer { Ok(Some(list)) } else { Err(UNEXPECTED) }
     }
 
     /// Has the source create the replica's snapshot with this token, unless that exists.
@@ -114,12 +147,8 @@ impl<'p> Remote<'p> {
 
     pub(super) fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {
         let hash = self.send(request)?;
-        match receive(self.pipe, hash, &mut self.answer)? {
-            Answer::Done => Ok(()),
-            Answer::Refused(_) | Answer::Listing(_) | Answer::Blocks(_) | Answer::Admin(_) => {
-                Err(UNEXPECTED)
-            }
-        }
+        let answer = receive(self.pipe, hash, &mut self.answer)?;
+        if matches!(answer, Answer::Done) { Ok(()) } else { Err(UNEXPECTED) }
     }
 
     /// Compares blocks of the disk with the source's, and visits them in the same order. An extent

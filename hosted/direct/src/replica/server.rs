@@ -9,15 +9,21 @@
 //! * It never writes the device, and changes only the snapshots that have its replica's name.
 //! * The source learns of a replica before it creates a snapshot for it. The replica's age starts
 //!   again only when the replica has shown that an update has succeeded.
+//! * It lists bad data only after its own read. A replica can remove nothing from any list.
 //! * It sends only blocks of the allocatable area, and no super block, which has the cluster key.
 
 use super::annex::SourceAdmin;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::message::{
-    self, Answer, FIRST_NAMED_VERSION, Listing, Piece, Request, UNKNOWN, VERSION, ZEROS,
+    self, Answer, FIRST_NAMED_VERSION, Listing, PREVIOUS_VERSION, Piece, Request, UNKNOWN, VERSION,
+    ZEROS,
 };
+use super::report::Report;
+use super::suspects;
 use crate::read::device::{Device, REQUEST_BLOCKS, read_each};
+use outrider_core::format::bad_data::BadRange;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::replica::snapshot_name;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotName};
 use outrider_core::format::super_block::{Super, Unverified, is_super_of};
@@ -35,6 +41,15 @@ pub trait Served {
 
     /// Reads the admin block, or what a replica has of it.
     fn admin(&mut self) -> Result<SourceAdmin, String>;
+
+    /// Reads the incidents, or what a replica has of them.
+    fn incidents(&mut self) -> Result<IncidentList, String>;
+
+    /// Adds ranges to the list of bad data.
+    fn record_bad_data(&mut self, ranges: &[BadRange]) -> Result<(), String>;
+
+    /// Remembers what the replica has reported.
+    fn note_report(&mut self, report: &Report) -> Result<(), String>;
 
     /// Creates a private snapshot.
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String>;
@@ -101,7 +116,7 @@ impl Server {
         self.last = hash;
 
         let answer = match Request::parse(&request)? {
-            Request::List { version: FIRST_NAMED_VERSION | VERSION, .. } => {
+            Request::List { version: FIRST_NAMED_VERSION | PREVIOUS_VERSION | VERSION, .. } => {
                 self.list(served).map(|listing| Answer::Listing(Box::new(listing)))
             }
             Request::List { version, .. } => Err(format!(
@@ -112,6 +127,11 @@ impl Server {
             Request::Confirm(era) => self.confirm(served, era).map(|()| Answer::Done),
             Request::MissBase => self.miss_base(served).map(|()| Answer::Done),
             Request::Admin => served.admin().map(|admin| Answer::Admin(Box::new(admin))),
+            Request::Incidents => served.incidents().map(|list| Answer::Incidents(Box::new(list))),
+            Request::Report(report) => served.note_report(&report).map(|()| Answer::Done),
+            Request::Suspect(era, ranges) => {
+                self.suspect(served, era, &ranges).map(|()| Answer::Done)
+            }
             Request::Compare(pieces) => {
                 self.compare(served, pieces).map(|()| Answer::Blocks(&self.differences))
             }
@@ -178,6 +198,27 @@ impl Server {
         );
 
         doomed.into_iter().try_for_each(|snapshot| served.delete(snapshot))
+    }
+
+    /// Lists those of the blocks of a snapshot that are bad.
+    fn suspect(
+        &mut self,
+        served: &mut dyn Served,
+        era: Era,
+        ranges: &[BadRange],
+    ) -> Result<(), String> {
+        let listing = self.list(served)?;
+        let snapshot = listing.snapshots.iter().find(|snapshot| snapshot.era == era);
+        let Some(snapshot) = snapshot.filter(|_| !listing.is_replica) else { return Ok(()) };
+        let bad = suspects::confirm(served.device()?, &listing.volume, snapshot, ranges);
+
+        // The blocks of a device that is down look bad, and so do those of a deleted snapshot.
+        served.device()?;
+        if self.list(served)?.find(snapshot).is_none() {
+            return Ok(());
+        }
+        let bad = bad.map_err(|_| "the snapshot's metadata is corrupt; run outrider scrub")?;
+        served.record_bad_data(bad.all())
     }
 
     fn compare(&mut self, served: &mut dyn Served, pieces: &[Piece]) -> Result<(), String> {

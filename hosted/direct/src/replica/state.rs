@@ -16,13 +16,15 @@
 use super::annex::{self, Annex, SourceAdmin};
 use super::disk::Disk;
 use super::error::Error;
+use super::findings::Findings;
 use super::message::parse_snapshots;
 use crate::read::device::read_each;
 use outrider_core::crc32c::crc32c_seeded;
 use outrider_core::format::block::Volume;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::replica::{
-    ReplicaRecord, STATE_BLKNOS, STATE_BLOCKS, STATE_MAGIC, UpdateRecord,
+    FindingsRecord, ReplicaRecord, STATE_BLKNOS, STATE_BLOCKS, STATE_MAGIC, UpdateRecord,
 };
 use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX, Snapshot, SnapshotRecord};
 use outrider_core::format::super_block::Super;
@@ -35,7 +37,10 @@ pub(super) const HOUR_S: i64 = 3600;
 const TRIM_INTERVAL_S: u64 = 24 * 3600;
 
 const _: () = assert!(
-    size_of::<ReplicaRecord>() + 2 * SNAPSHOTS_MAX * size_of::<SnapshotRecord>() + annex::BYTES_MAX
+    size_of::<ReplicaRecord>()
+        + 2 * SNAPSHOTS_MAX * size_of::<SnapshotRecord>()
+        + annex::BYTES_MAX
+        + size_of::<FindingsRecord>()
         <= STATE_BLOCKS as usize * BLOCK_BYTES
 );
 
@@ -46,6 +51,7 @@ pub struct State {
     pub(super) listed: Vec<Snapshot>,
     pub(super) pending: Vec<Snapshot>,
     pub(super) annex: Annex,
+    pub(super) findings: Findings,
     /// The index of the copy that was read.
     copy: usize,
     /// The bytes of a copy, as they were last read or written.
@@ -74,6 +80,7 @@ impl State {
             listed: Vec::new(),
             pending: Vec::new(),
             annex: Annex::default(),
+            findings: Findings::default(),
             copy: 1,
             stored: Vec::new(),
         }
@@ -119,6 +126,12 @@ impl State {
     #[must_use]
     pub fn admin(&self) -> SourceAdmin {
         SourceAdmin { schedule: self.annex.source.schedule, bad_data: self.annex.bad_data() }
+    }
+
+    /// The losses in files that the source has listed at the last update.
+    #[must_use]
+    pub fn losses(&self) -> &IncidentList {
+        &self.findings.losses
     }
 
     /// Whether a thin replica should give space back: files have given up a hundredth of the volume
@@ -192,8 +205,15 @@ impl State {
             let known_era = Era(record.counters.era.get().try_into().unwrap_or(u32::MAX));
             (Annex { known_era, ..Annex::default() }, 0)
         };
-        let stored = bytes[..bytes.len() - rest.len() + annex_len].to_vec();
-        Some(State { record, listed, pending, annex, copy, stored })
+        let mut len = bytes.len() - rest.len() + annex_len;
+        let mut findings = Findings::default();
+        if record.findings_seq == findings_seq(record.seq.get()) {
+            findings = Findings::parse(&bytes[len..], volume)?;
+            len += size_of::<FindingsRecord>();
+        }
+
+        let stored = bytes[..len].to_vec();
+        Some(State { record, listed, pending, annex, findings, copy, stored })
     }
 
     pub(super) fn store(&mut self, disk: &Disk<'_>, volume: &Super) -> Result<(), Error> {
@@ -220,6 +240,8 @@ impl State {
         record.fsid = volume.fsid.into();
         record.seq = record.seq.get().saturating_add(1).into();
         record.annex_seq = (record.seq.get() as u32).into();
+        let has_findings = self.findings != Findings::default();
+        record.findings_seq = if has_findings { findings_seq(record.seq.get()) } else { 0 }.into();
         record.listed = (self.listed.len() as u16).into();
         record.pending = (self.pending.len() as u16).into();
 
@@ -230,6 +252,9 @@ impl State {
         let crc = crc32c_seeded(volume.crc_seed, &bytes[CRC_BYTES..]);
         bytes[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
         bytes.extend(self.annex.emit(volume));
+        if has_findings {
+            bytes.extend(self.findings.emit(volume).as_bytes());
+        }
         self.stored = bytes;
         let blocks = self.stored_blocks();
 
@@ -254,6 +279,11 @@ impl State {
         }
         Ok(())
     }
+}
+
+/// The mark of a state with this number that has findings. It is never 0.
+fn findings_seq(seq: u64) -> u16 {
+    (seq % u64::from(u16::MAX)) as u16 + 1
 }
 
 fn read_copy(disk: &Disk<'_>, start: BlockNo) -> Vec<u8> {

@@ -21,6 +21,7 @@ use crate::repair::block_map::BlockMap;
 use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::head::{self, HEAD_BLKNOS};
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::layout::{
     FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno,
 };
@@ -114,12 +115,13 @@ impl<'d> Replica<'d> {
         Ok(replica)
     }
 
-    /// Makes the unused volume with this listing and admin block a replica that has its snapshots.
-    /// Its live files are lost. With `may_discard`, a rebase needs no further consent.
+    /// Makes the unused volume with this listing, admin block and incidents a replica that has its
+    /// snapshots. Its live files are lost. With `may_discard`, a rebase needs no further consent.
     pub fn demote(
         device: &'d mut dyn Device,
         own: &Listing,
         admin: SourceAdmin,
+        incidents: &IncidentList,
         owner: &Owner,
         may_discard: bool,
     ) -> Result<Replica<'d>, Error> {
@@ -140,6 +142,7 @@ impl<'d> Replica<'d> {
             replica.state.annex.own.insert(*entry);
         }
         replica.state.annex.source = admin;
+        replica.state.findings.set_losses(incidents);
 
         // Until the super block has the mark, the mirror ring has the volume's roots.
         replica.state.store_near(&replica.disk, &replica.volume)?;

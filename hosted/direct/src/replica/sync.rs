@@ -22,6 +22,7 @@ use super::items::Blocks;
 use super::message::{Listing, Request};
 use super::options::{Start, SyncOptions, Synced};
 use super::remote::Remote;
+use super::report::{HistorySpan, Report};
 use super::storage::Replica;
 use super::update::Update;
 use outrider_core::format::extent::Extent;
@@ -193,6 +194,26 @@ impl Replica<'_> {
 
         let files = items.files(base, &unreadable)?;
         if files.is_empty() { Ok(()) } else { Err(Error::BadData(files)) }
+    }
+
+    /// Tells the source this error and history, and whether the replica has differences. `source`
+    /// is a listing from `remote`.
+    pub fn report(
+        &self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+        error: Option<String>,
+        history: Option<HistorySpan>,
+    ) -> Result<(), Error> {
+        // The report would otherwise pass for that of another replica.
+        self.check_source(source)?;
+        self.check_name(source)?;
+        if source.is_replica || !remote.takes_reports() {
+            return Ok(());
+        }
+
+        let differs = self.state.differing_blocks() > 0 || self.has_bad_super;
+        remote.command(&Request::Report(Report { error, differs, history }))
     }
 
     /// Fails unless the source is the replica's volume, or a copy of it, in working order.

@@ -32,6 +32,7 @@ use super::metadata::Fetcher;
 use super::options::{SyncOptions, Synced};
 use super::remote::Remote;
 use super::storage::Replica;
+use super::suspects::tell_source;
 use super::writer::Writer;
 use crate::read::device::read_each;
 use crate::read::manifest::Manifest;
@@ -180,6 +181,16 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         Ok(())
     }
 
+    /// Names those of these blocks that a snapshot has to the source, which lists the bad ones.
+    fn suspect(&mut self, snapshot: &Snapshot, blocks: &Blocks) -> Result<(), Error> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let items = self.replica.items();
+        let owners = items.owners(&items.manifest(Some(snapshot))?, blocks)?;
+        tell_source(self.remote, snapshot, &owners, self.host).map(drop)
+    }
+
     /// Fails with `error` for the newest pending snapshot, and skips any other.
     fn give_up(&mut self, snapshot: &Snapshot, error: Error) -> Result<(), Error> {
         if self.replica.state.pending.last() == Some(snapshot) {
@@ -315,6 +326,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         for snapshot in self.replica.state.pending.clone() {
             let newer = items.manifest(Some(&snapshot))?;
             let (bad, blocks) = self.check(&snapshot, [&older, &newer])?;
+            self.suspect(&snapshot, &blocks)?;
             if bad.is_empty() {
                 older = newer;
             } else if self.options.accepts_bad_data {
@@ -506,6 +518,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             if bad.is_empty() {
                 continue;
             }
+            self.suspect(&snapshot, unreadable)?;
             if self.options.accepts_bad_data {
                 self.accepted.append(&bad);
                 self.unreadable.clone_from(unreadable);
@@ -567,7 +580,18 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             synced.corrected.append(&items.files(snapshot, &self.writer.corrected)?);
         }
 
+        if let Some(newest) = new.last() {
+            self.suspect(newest, &self.writer.kept.clone())?;
+        }
+
         let admin = self.remote.admin()?;
+        let incidents = match self.remote.incidents() {
+            Err(Error::Refused(why)) => {
+                self.host.warn(&format!("the source's recent losses are unknown: {why}"));
+                None
+            }
+            answer => answer?,
+        };
         self.replica.follow(&source)?;
         let state = &mut self.replica.state;
         if !new.is_empty() {
@@ -579,6 +603,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         state.annex.freed_blocks = state.annex.freed_blocks.saturating_add(self.freed);
         if let Some(admin) = admin {
             state.annex.source = admin;
+        }
+        if let Some(incidents) = incidents {
+            state.findings.set_losses(&incidents);
         }
         self.record_bad_data(&new)?;
         self.record_counters(&source);
@@ -615,6 +642,10 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         record.is_final = 0;
         record.error = [0; _];
         record.error_s = 0.into();
+
+        // They count as differences until a complete comparison has found otherwise.
+        let kept = self.writer.kept.iter().map(|blocks| blocks.end - blocks.start).sum();
+        record.verify.differed = record.verify.differed.get().max(kept).into();
 
         if !self.accepted.is_empty() {
             let bad = self.corrupt.union(&self.unreadable);

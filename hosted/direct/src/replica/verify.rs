@@ -13,10 +13,12 @@
 //! * Without [`Fix::Forced`], a readable block is replaced only by one that a checksum confirms.
 //!   For a block that the replica doubts already, no checksum counts.
 //! * Each block that stays bad or doubtful on the replica is recorded in its [annex](super::annex).
+//! * The source is told of its bad blocks, and the replica's clones of theirs.
 //! * A difference counts only in snapshots that the source still has after it was found.
 
 use super::annex::Annex;
 use super::checksums::{Batch, Checksums, ReadData};
+use super::clones::BadBlock;
 use super::disk::Disk;
 use super::error::{Error, Files};
 use super::host::Host;
@@ -25,6 +27,7 @@ use super::message::Listing;
 use super::metadata::Fetcher;
 use super::remote::{Compared, Remote};
 use super::storage::Replica;
+use super::suspects::tell_source;
 use super::update::checkpoint;
 use crate::read::device::{read_each, requests};
 use crate::repair::block_map::BlockMap;
@@ -70,6 +73,9 @@ pub enum Difference {
     ReplicaBad,
     /// The source's block is, and the replica's is not known to be.
     SourceBad,
+    /// The same for a block that the newest snapshot no longer has. It cannot be restored there, so
+    /// it does not count as a difference that is left.
+    SourceBadInOlder,
     /// The source's block is, and the replica's is bad or doubtful too.
     BothBad,
     /// No checksum tells which one is right.
@@ -99,7 +105,7 @@ impl Fix {
     pub fn corrects(self, difference: Difference) -> bool {
         match difference {
             Difference::ReplicaBad => self != Fix::No,
-            Difference::SourceBad | Difference::BothBad => false,
+            Difference::SourceBad | Difference::SourceBadInOlder | Difference::BothBad => false,
             Difference::Undecided => {
                 mutant!(VerifyFixesUnconfirmed => return self != Fix::No);
                 self == Fix::Forced
@@ -227,7 +233,7 @@ impl Replica<'_> {
             let is_full = round.theirs.len() >= ROUND_BLOCKS;
             let left_before = verified.left;
             self.forget_equal(&data, start..end, &round);
-            self.examine(remote, round, options.fix, &mut verified)?;
+            self.examine(remote, round, options.fix, &mut verified, host)?;
 
             verified.is_complete =
                 data.set_extents(Extent::between(end, area.end())).next().is_none();
@@ -254,7 +260,7 @@ impl Replica<'_> {
             self.store()?;
 
             // Each further round would scan all metadata, only to lengthen the report.
-            if verified.is_complete || !is_full || options.fix == Fix::No {
+            if verified.is_complete || !is_full || options.fix == Fix::No && verified.left > 0 {
                 return Ok(verified);
             }
         }
@@ -370,6 +376,7 @@ impl Replica<'_> {
         mut round: Round,
         fix: Fix,
         verified: &mut Verified,
+        host: &mut dyn Host,
     ) -> Result<(), Error> {
         if round.theirs.is_empty() {
             return Ok(());
@@ -378,7 +385,78 @@ impl Replica<'_> {
 
         let owners = self.find_owners(remote, &mut round, verified)?;
         let differences = self.classify(&round, &owners, fix, verified);
+        self.tell_source(remote, &owners, &differences, host)?;
+        self.tell_clones(&round, &owners, &differences, fix, host);
         self.correct(&round, differences, fix, verified)
+    }
+
+    /// Names the source's bad blocks to it, each in the newest snapshot that has it. Those that
+    /// only older snapshots have are named once, so that the operator can accept them there.
+    fn tell_source(
+        &mut self,
+        remote: &mut Remote<'_>,
+        owners: &[(Snapshot, Vec<Mapped>)],
+        differences: &BTreeMap<BlockNo, Difference>,
+        host: &mut dyn Host,
+    ) -> Result<(), Error> {
+        use Difference::{BothBad, SourceBad, SourceBadInOlder};
+        let mut left = Blocks::new();
+        for (BlockNo(blkno), difference) in differences {
+            if matches!(difference, SourceBad | SourceBadInOlder | BothBad) {
+                left.insert(*blkno..blkno + 1);
+            }
+        }
+
+        for (snapshot, found) in owners {
+            let mut suspects = Vec::new();
+            for mapped in found {
+                let parts = left.overlapping(range(mapped.blocks));
+                suspects.extend(parts.map(|part| mapped.within(part)));
+            }
+            for mapped in &suspects {
+                left.remove(range(mapped.blocks));
+            }
+
+            let is_older = !self.is_base(snapshot);
+            let findings = &mut self.state.findings;
+            suspects.retain(|mapped| !is_older || findings.is_untold(mapped.blocks.start()));
+            if tell_source(remote, snapshot, &suspects, host)? {
+                suspects.iter().for_each(|mapped| findings.note_told(mapped.blocks.start()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes on the blocks that are corrected for a reason, and those that no checksum covers.
+    fn tell_clones(
+        &self,
+        round: &Round,
+        owners: &[(Snapshot, Vec<Mapped>)],
+        differences: &BTreeMap<BlockNo, Difference>,
+        fix: Fix,
+        host: &mut dyn Host,
+    ) {
+        let mut found = BTreeMap::new();
+        for mapped in owners.iter().flat_map(|(_, found)| found) {
+            for blkno in range(mapped.blocks).map(BlockNo) {
+                let right = match differences[&blkno] {
+                    _ if found.contains_key(&blkno) => continue,
+                    Difference::ReplicaBad if fix != Fix::No => round.theirs[&blkno].clone(),
+                    Difference::Undecided => None,
+                    _ => continue,
+                };
+                let own = Box::new(self.disk.get(Extent::new(blkno, 1)).remove(0));
+                found.insert(blkno, BadBlock { blkno, birth: mapped.birth, own, right });
+            }
+        }
+
+        if !found.is_empty() {
+            host.on_bad_blocks(&Vec::from_iter(found.into_values()));
+        }
+    }
+
+    fn is_base(&self, snapshot: &Snapshot) -> bool {
+        self.state.base().is_some_and(|base| base.era == snapshot.era)
     }
 
     /// Returns the extents with differing blocks in each snapshot that the source still has, newest
@@ -438,16 +516,20 @@ impl Replica<'_> {
         for (snapshot, found) in owners {
             for mapped in found {
                 for blkno in range(mapped.blocks).map(BlockNo) {
-                    let difference = *owned
-                        .entry(blkno)
-                        .or_insert_with(|| round.difference(mapped.ino, blkno, &self.state.annex));
+                    let judge = || match round.difference(mapped.ino, blkno, &self.state.annex) {
+                        Difference::SourceBad if !self.is_base(snapshot) => {
+                            Difference::SourceBadInOlder
+                        }
+                        difference => difference,
+                    };
+                    let difference = *owned.entry(blkno).or_insert_with(judge);
                     verified.files.entry(difference).or_default().add(snapshot, mapped.ino);
 
                     if fix.corrects(difference) || self.state.annex.is_stand_in(blkno.0) {
                         continue;
                     }
                     let fault = match difference {
-                        Difference::SourceBad => continue,
+                        Difference::SourceBad | Difference::SourceBadInOlder => continue,
                         Difference::BothBad if !round.mine_bad.contains(&blkno.0) => {
                             Fault::Doubtful
                         }
@@ -480,7 +562,7 @@ impl Replica<'_> {
             {
                 self.disk.put(blkno, from_ref(theirs))?;
                 written.push((blkno, theirs));
-            } else {
+            } else if difference != Difference::SourceBadInOlder {
                 verified.left += 1;
             }
         }

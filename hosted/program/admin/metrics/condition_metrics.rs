@@ -14,6 +14,7 @@ use crate::health::conditions::{CONDITIONS, Condition};
 use crate::health::evidence::Evidence;
 use crate::health::names::Names;
 use crate::health::observations::Observations;
+use crate::health::policy::goal::Goal;
 use crate::volume::metadata::reader::Volume;
 use crate::volume::servers::{ServerSlot, SlotState, watch_for, watch_time};
 use outrider_core::format::quorum::Slot;
@@ -49,6 +50,9 @@ impl Scrape<'_> {
         let observations = Observations {
             device: volume.device.name(),
             is_closed: volume.super_block.is_closed(),
+            has_checksums: volume.super_block.has_checksums(),
+            // Only the texts depend on it.
+            listening: &[],
             has_snapshots: volume.super_block.has_snapshots(),
             leader: self.leader.ok_or("no leader responds"),
             unservable: None,
@@ -75,6 +79,13 @@ impl Scrape<'_> {
         let samples: Vec<_> = CONDITIONS.iter().filter_map(sample).collect();
         let samples: Vec<_> = samples.iter().map(|(labels, it)| (&labels[..], *it)).collect();
         page.add(&m::CONDITION, &samples);
+
+        if let Some(leader) = self.leader {
+            let labels = Goal::ALL.map(|goal| [("goal", goal.name())]);
+            let missed = Goal::ALL.map(|goal| goal.judge(&observations, leader).is_missed().into());
+            let samples = labels.iter().map(|labels| &labels[..]).zip(missed);
+            page.add(&m::GOAL_MISSED, &Vec::from_iter(samples));
+        }
         Ok(())
     }
 

@@ -6,10 +6,12 @@
 //! * `--min-age` has a time of its own here, so a scrub of the metadata alone suppresses nothing.
 //! * Such a scrub can take weeks, so it records its position. Other hosts leave the data to it
 //!   meanwhile, and the next one continues there after an interruption.
+//! * The volume learns of a complete scrub only if no file was left out, and its findings are
+//!   stored. One that was continued counts.
 //! * A file in the list of bad data gets no checksums, and leaves the list once it is found sound.
 
+use super::results::{last_metadata_scrub_ms, report_data};
 use super::snapshots;
-use crate::admin::bad_blocks::last_scrub_ms;
 use crate::admin::bad_data::BadData;
 use crate::admin::check::{CLEAN, OPERATIONAL_ERROR};
 use crate::admin::checksums::digests::Digests;
@@ -18,10 +20,12 @@ use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::admin::scrub::Request;
 use crate::admin::snapshot_files;
+use crate::admin::snapshots::ready;
 use crate::daemon::mount::existing::hides_snapshots;
 use crate::failure::Failure;
 use crate::output;
 use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::metadata::reader::Volume;
 use outrider_api::{Error, Feed, Position, ROOT, XattrMode};
 use outrider_core::format::bad_data::BadRange;
 use outrider_hosted::sys::escape::plain;
@@ -80,11 +84,12 @@ fn omitted_snapshots(files: &Files) -> Result<Option<String>, Failure> {
     }))
 }
 
-/// Returns the exit code and the JSON.
+/// Returns the exit code and the JSON. `has_metadata` says that all metadata was scrubbed lately.
 pub(crate) fn scrub(
     request: &Request,
     device: &Path,
     files: &Files,
+    has_metadata: bool,
 ) -> Result<(u8, Value), Failure> {
     let (volume, failure) = (&files.volume, failure(files.volume.path()));
     let name = format!("the data of {}", plain(volume.path().display()));
@@ -93,7 +98,7 @@ pub(crate) fn scrub(
     let mut numbers = stored.split(' ').map_while(|word| word.parse::<u64>().ok());
     let (last_ms, position, began_ms) = (numbers.next(), numbers.next(), clock_ms());
     let last_ms = last_ms.filter(|ms| position.is_none() || began_ms.abs_diff(*ms) < RUNNING_MS);
-    if request.skips(&name, || last_ms)? {
+    if request.skips(&name, || last_ms.filter(|ms| !is_due_again(device, *ms)))? {
         return Ok((CLEAN, Value::Null));
     }
     let omission = omitted_snapshots(files)?;
@@ -140,23 +145,43 @@ pub(crate) fn scrub(
     };
     pass.run(files, &inodes, work, &mut on_progress)?;
     snapshots::scrub(device, files, &known, &mut pass, from, on_progress)?;
+
+    let warn = |failure: &Failure| log::warn(&failure.what);
+    let mut are_findings_stored = pass.bad_ranges().is_empty();
     if let Some(list) = bad_data {
         let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
         let is_whole = from == 0 && !pass.has_failures() && omission.is_none();
-        let warn = |failure: Failure| log::warn(&failure.what);
-        list.release(&sound).unwrap_or_else(warn);
-        record_bad(device, &list, &pass, is_whole).unwrap_or_else(warn);
+        list.release(&sound).unwrap_or_else(|failure| warn(&failure));
+        are_findings_stored |= record_bad(device, &list, &pass, is_whole).inspect_err(warn).is_ok();
     }
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
+
+    let has_all_files = request.from.unwrap_or(0) == 0
+        && !pass.has_failures()
+        && (omission.is_none() || has_no_snapshots(device));
+    if has_metadata && has_all_files && are_findings_stored {
+        report_data(device).unwrap_or_else(|failure| warn(&failure));
+    }
     pass.finish(OPERATIONAL_ERROR)
+}
+
+/// Whether a scrub of the data that began at this time has not counted as complete, as after a
+/// failure or a failover, and has waited long enough for its repetition.
+fn is_due_again(device: &Path, began_ms: u64) -> bool {
+    const RETRY_MS: u64 = 5 * 24 * 3600 * 1000;
+    let stored = Volume::open(device).and_then(|volume| volume.admin_state());
+    began_ms.saturating_add(RETRY_MS) < clock_ms()
+        && stored.is_ok_and(|stored| stored.scrubbed_ms.saturating_add(RETRY_MS) < began_ms)
+}
+
+fn has_no_snapshots(device: &Path) -> bool {
+    Volume::open(device).and_then(|volume| ready(&volume)).is_ok_and(|all| all.is_empty())
 }
 
 /// The end of the last scrub of the metadata, unless that may belong to this run.
 fn earlier_scrub_ms(device: &Path) -> Option<u64> {
-    let reader = DeviceReader::open(device).ok()?;
-    let last_ms = last_scrub_ms(&reader, &reader.volume().ok()?)?;
-    Some(last_ms).filter(|ms| ms.saturating_add(SAME_RUN_MS) < clock_ms())
+    last_metadata_scrub_ms(device).filter(|ms| ms.saturating_add(SAME_RUN_MS) < clock_ms())
 }
 
 /// Adds a scrub's findings to the list. If all of a whole scrub fit, no file is unlisted any more.

@@ -224,9 +224,10 @@ impl Schedule {
         record.views = std::array::from_fn(|at| views.get(at).map_or(0, |dir| dir.0).into());
     }
 
-    /// Removes the schedule and its results.
+    /// Removes the schedule and its results. The policy stays.
     pub(crate) fn clear(&mut self) {
-        self.0 = ScheduleRecord { version: self.0.version, ..ScheduleRecord::default() };
+        let ScheduleRecord { version, goals, .. } = self.0;
+        self.0 = ScheduleRecord { version, goals, ..ScheduleRecord::default() };
     }
 
     pub(crate) fn note_outcome(&mut self, outcome: Outcome, now_s: i64) {

@@ -8,6 +8,7 @@ use crate::daemon::mount::existing::option_list;
 use crate::failure::Failure;
 use crate::volume::exclusive::holders::{device_number, servers_of};
 use crate::volume::metadata::reader::Volume;
+use crate::volume::offline::replica::find_unless_volume;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
 use outrider_hosted::platform::layers::{Hazard, hazards};
@@ -95,6 +96,8 @@ impl PublicSnapshots {
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) device: String,
+    /// The device holds a replica.
+    pub(super) is_replica: bool,
     /// This user may not read the device.
     pub(super) is_denied: bool,
     /// The last five fields are unknown.
@@ -128,6 +131,9 @@ impl Facts {
         ];
         let path = device.clone();
         let public_snapshots = with_timeout(LOCAL_TIMEOUT, move || PublicSnapshots::read(&path));
+        let path = device.clone();
+        let is_replica =
+            with_timeout(LOCAL_TIMEOUT, move || matches!(find_unless_volume(&path), Ok(Some(_))));
         let (name, table) = (device.display().to_string(), table.to_vec());
         let local = with_timeout(LOCAL_TIMEOUT, move || {
             let programs = servers_of(&device).iter().map(FencingProgram::of).collect();
@@ -159,6 +165,7 @@ impl Facts {
         }
         Facts {
             device: name,
+            is_replica: is_replica.unwrap_or(false),
             is_denied,
             is_partial,
             status,

@@ -42,6 +42,7 @@ fn facts() -> Facts {
         super_block: Ok(json!({ "super": { "limits": { "io_lifetime_ms": 60_000 } } })),
         reservations: Ok(reservations("off", None, false)),
         public_snapshots: None,
+        is_replica: false,
         is_denied: false,
         is_partial: false,
         write_delay: None,

@@ -14,6 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The remarks on one volume.
 pub(super) fn check(facts: &Facts) -> Vec<Remark> {
+    if facts.is_replica {
+        let finding = "It is a replica, which has no servers. Its state is not examined.";
+        let remedy = format!("Run `{}`.", command!("outrider replica status {}", facts.device));
+        return vec![Level::Note.remark("state", finding, &remedy)];
+    }
     let mut options = facts.mounts.iter().map(|mount| mount.options());
     if !facts.mounts.is_empty() && options.all(|it| it.is_some_and(|it| it.serverless)) {
         return vec![Remark::ok("state", "It is mounted as a snapshot, which needs no server.")];

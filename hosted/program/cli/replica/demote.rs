@@ -16,10 +16,13 @@ use crate::volume::device::reservation::unless_reserved;
 use crate::volume::metadata::journals;
 use crate::volume::metadata::lookups::Lookups;
 use crate::volume::metadata::paths::first_path;
+use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::repair::Target;
 use crate::volume::offline::replica::{explain, find_unless_volume, this_host};
 use clap::Args;
 use outrider_core::format::Ino;
+use outrider_core::format::health_block::HealthState;
+use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
 use outrider_core::format::key::{Key, Zone};
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
@@ -97,14 +100,28 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     // The schedule is worth less than the move.
     let admin = lookups.volume.admin_state().inspect_err(|failure| log::warn(&failure.what));
     let admin = admin.unwrap_or_default().into();
+    let incidents = incidents_of(&lookups.volume);
+    let owner = this_host(&volume)?;
     let demoted =
-        Replica::demote(&mut target.device, &own, admin, &this_host(&volume)?, options.force);
+        Replica::demote(&mut target.device, &own, admin, &incidents, &owner, options.force);
     let demoted = demoted.map(drop).map_err(|error| explain(path, &error));
     target.device.interruption(path).map_or(demoted, Err)?;
     output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())?;
 
     warn_of_other_replicas(&own, &name);
     Ok(())
+}
+
+/// The incidents of a volume, or one which says that they are lost.
+fn incidents_of(volume: &Volume) -> IncidentList {
+    let read = volume.newest_copy::<HealthState>().map(|health| health.stored.incidents);
+    read.unwrap_or_else(|failure| {
+        log::warn(&failure.what);
+        let text = b"the health block was unreadable at a demotion, so losses may be missing";
+        let mut list = IncidentList::default();
+        list.add(&Incident::new(IncidentKind::LostIncidents, b"", 0, text));
+        list
+    })
 }
 
 /// The line that names all snapshots. Any of them may have been dropped by a promotion.

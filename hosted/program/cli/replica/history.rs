@@ -16,13 +16,14 @@
 //! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
 //!   displace them.
 
+mod corrections;
 mod sharing;
 
 use crate::admin::clone::clone_on_volume;
 use crate::admin::snapshots::now_s;
 use crate::admin::snapshots::retention::{expired, fallback, is_daily};
 use crate::admin::snapshots::schedule::{
-    HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
+    DAY_HOURS, HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
 };
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::system_error;
@@ -30,6 +31,8 @@ use crate::volume::offline::replica::find_unless_volume;
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotName;
+use outrider_core::mutant;
+use outrider_direct::replica::HistorySpan;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use rustix::fs::{
@@ -138,11 +141,7 @@ impl History {
         // The update's discards may have freed more than it had fetched, or may not show yet.
         let missing_bytes = need.left_bytes.min(need.total_bytes.saturating_sub(space.free_bytes));
 
-        let hours = self.hours()?;
-        let fallback = fallback(&hours, now_s() / HOUR_S).filter(|_| need.is_planned);
-        let old_dailies =
-            (0..fallback.unwrap_or(0)).filter(|at| is_daily(&hours, *at)).map(|at| hours[at]);
-        let order = Vec::from_iter(hourly(&hours).chain(old_dailies));
+        let order = expendable(&self.hours()?, now_s() / HOUR_S, need.is_planned);
         for hour in self.choose(fsid, order, missing_bytes)? {
             let why = " early, because an update does not fit";
             self.has_deleted_early |= self.delete(hour, fsid, why)?;
@@ -215,6 +214,7 @@ impl History {
             check_clone(&self.path(existing), fsid)?;
         }
 
+        self.note_directory().unwrap_or_else(|failure| log::warn(&failure.what));
         let new = existing.is_none().then(|| self.path(hour));
         let cloned = new.as_deref().map_or(Ok(()), |path| self.clone_to(path));
         if let Err(failure) = cloned.and_then(|()| self.store_rules(stored, rules)) {
@@ -225,6 +225,21 @@ impl History {
         let expired = expired(&hours, now_s() / HOUR_S, rules.hourly, rules.daily);
         let expired = Vec::from_iter(expired.into_iter().map(|at| hours[at]));
         self.thin_out(fsid, &expired, rules.min_free).map(|()| new)
+    }
+
+    /// The days that the clones cover, up to the replica's state of this time. `None` if there are
+    /// none, or that is unknown.
+    pub(super) fn span(&self, time_s: i64) -> Option<HistorySpan> {
+        let rules = self.options.rules(self.stored_rules().ok()?).ok()?;
+        let mut hours = self.hours().ok()?;
+        hours.retain(|hour| *hour <= time_s / HOUR_S);
+
+        let day = |hour: &i64| u16::try_from(hour / DAY_HOURS).ok();
+        Some(HistorySpan {
+            wanted_days: rules.daily.max(rules.hourly / DAY_HOURS as u8).max(1),
+            oldest_day: day(hours.first()?)?,
+            newest_day: day(hours.last()?)?,
+        })
     }
 
     fn rules_path(&self) -> PathBuf {
@@ -336,6 +351,14 @@ struct Space {
     free_bytes: u64,
     /// What the rules want to be free.
     wanted_bytes: u64,
+}
+
+/// The clones that may go for an update, in that order. Daily ones go only if it `is_planned`.
+fn expendable(hours: &[i64], now: i64, is_planned: bool) -> Vec<i64> {
+    let first_kept = fallback(hours, now).filter(|_| is_planned).unwrap_or(0);
+    mutant!(HistoryYieldsToUpdate => let first_kept = hours.len() - 1);
+    let old_dailies = (0..first_kept).filter(|at| is_daily(hours, *at)).map(|at| hours[at]);
+    hourly(hours).chain(old_dailies).collect()
 }
 
 /// Those of the clones that are neither the first of a day nor the newest.

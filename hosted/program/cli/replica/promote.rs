@@ -41,8 +41,9 @@ use uuid::{Builder, Uuid};
 /// The command reads all metadata several times, and builds the new trees in TMPDIR, by default
 /// /var/tmp. It may be interrupted at any time, and run again. Afterwards start the servers.
 ///
-/// The volume has the source's UUID, label, inode numbers, snapshots and their schedule. It lists
-/// the replica's bad data. It has a new cluster key, and reservations are off. Unless the last
+/// The volume has the source's UUID, label, inode numbers, snapshots, their schedule and the
+/// policy. It lists the replica's bad data, and the losses that the source has listed. It has
+/// a new cluster key, and reservations are off. Unless the last
 /// update ended a move, new inodes get numbers above 2^32, so that none is used twice.
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -188,6 +189,9 @@ fn accept(options: &Options, found: &Found, report: &Report) -> Result<(), Failu
     let live = report.live.map(|live| describe_live(found, &live)).unwrap_or_default();
     output::put((live + files.text()).as_bytes())?;
 
+    if !found.state.losses().is_empty() {
+        log::warn("the source has listed losses in files; outrider incidents list will name them");
+    }
     if report.missing_blocks > 0 {
         let what = outrider_direct::Error::TooFull { missing: report.missing_blocks };
         log::warn(&format!("{what}; delete snapshots, or enlarge it with outrider resize"));

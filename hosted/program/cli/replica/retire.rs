@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::output;
 use crate::volume::metadata::reader::Volume;
 use clap::Args;
+use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_util::plural::plural;
 use std::path::PathBuf;
 
@@ -27,7 +28,8 @@ pub(super) struct Options {
 
 pub(super) fn run(Options { path, name }: &Options) -> Result<(), Failure> {
     let volume = Volume::open(&Target::find(path)?.device)?;
-    let is_remembered = incidents::read(&volume)?.replicas().any(|(known, _)| known == name);
+    let health = incidents::read(&volume)?;
+    let is_remembered = health.replicas().any(|(known, _)| known == name);
 
     let deleted = for_replica::delete_all(path, name)?;
     if deleted == 0 && !is_remembered {
@@ -37,6 +39,12 @@ pub(super) fn run(Options { path, name }: &Options) -> Result<(), Failure> {
     }
 
     incidents::forget_replica(&volume.device, &volume.super_block, name)?;
+    let is_its_error = |incident: &&Incident| {
+        incident.kind() == Some(IncidentKind::ReplicaError) && incident.host() == name.as_bytes()
+    };
+    let errors = Vec::from_iter(health.incidents.iter().filter(is_its_error).copied());
+    incidents::accept(&volume, &errors)?;
+
     let snapshots = plural(deleted as u64, "snapshot");
     output::put(format!("retired the replica {name:?}, and deleted {snapshots}\n").as_bytes())
 }

@@ -10,9 +10,10 @@
 //! * Failures are answers, so that the replica records them.
 
 use super::command::PIPE_BYTES;
+use crate::admin::bad_data::BadData;
 use crate::admin::connection::Target;
-use crate::admin::incidents;
 use crate::admin::snapshots::{for_replica, now_s};
+use crate::admin::{incidents, replica_reports};
 use crate::cli::freeze::parse_timeout;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
@@ -20,10 +21,12 @@ use crate::volume::device::direct::DirectDevice;
 use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::replica::find_unless_volume;
 use clap::Args;
+use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::health_block::{KnownReplica, ReplicaProgress};
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::replica::{REPLICA_NAME_BYTES_MAX, is_replica_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
-use outrider_direct::replica::{Listing, Served, Server, SourceAdmin};
+use outrider_direct::replica::{Listing, Report, Served, Server, SourceAdmin};
 use outrider_direct::{Device, Retrying};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::log;
@@ -40,7 +43,9 @@ const LIST_TRIES: usize = 5;
 /// Serve a replica on standard input and output.
 ///
 /// This is what the COMMAND of sync and verify runs, on a host of the source. It suits a forced
-/// command of ssh, whose key can then read all data on the device, including deleted files.
+/// command of ssh, whose key can then read all data on the device, including deleted files. It can
+/// report the replica's state, and name bad data, which this command confirms by its own read. It
+/// can change no goal of the policy, and accept no incident.
 ///
 /// The volume keeps a private snapshot for the replica, replica-NAME-..., until the next update has
 /// ended. That has a hold. The volume remembers the replica and the time of its last update, until
@@ -196,6 +201,26 @@ impl Served for Source<'_> {
             None => Volume::open(&device)?.admin_state().map(SourceAdmin::from),
         };
         served_device(&self.options.path).and_then(read).map_err(|failure| failure.what)
+    }
+
+    fn incidents(&mut self) -> Result<IncidentList, String> {
+        let read = |device: PathBuf| match find_unless_volume(&device)? {
+            Some(replica) => Ok(*replica.state.losses()),
+            None => incidents::read(&Volume::open(&device)?).map(|health| health.incidents),
+        };
+        served_device(&self.options.path).and_then(read).map_err(|failure| failure.what)
+    }
+
+    fn record_bad_data(&mut self, ranges: &[BadRange]) -> Result<(), String> {
+        let list = device_of(&self.options.path).and_then(|device| BadData::open(&device));
+        list.and_then(|list| list.record(ranges)).map_err(|failure| failure.what)
+    }
+
+    fn note_report(&mut self, report: &Report) -> Result<(), String> {
+        let volume = device_of(&self.options.path).and_then(|device| Volume::open(&device));
+        let stored =
+            volume.and_then(|volume| replica_reports::store(&volume, &self.options.name, report));
+        stored.map_err(|failure| failure.what)
     }
 
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {

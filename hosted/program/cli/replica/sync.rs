@@ -9,6 +9,7 @@
 //! * No file is created, and no device overwritten, before the source has answered.
 //! * Only `--create -f` overwrites what is not this volume's replica, and never a volume in use.
 //! * A failure is recorded for `status`: on the replica, or else on this host.
+//! * Each run tells the source its result, unless the way there has failed.
 
 use super::command::{self, Connection};
 use super::files::Report;
@@ -31,7 +32,9 @@ use crate::volume::random::random;
 use crate::{output, size};
 use clap::{ArgGroup, Args};
 use outrider_core::format::super_block::{Super, SuperError};
-use outrider_direct::replica::{Error, Listing, Remote, Replica, Start, SyncOptions, Synced};
+use outrider_direct::replica::{
+    Error, HistorySpan, Listing, Remote, Replica, Start, SyncOptions, Synced,
+};
 use outrider_direct::{Device, Retrying};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::{log, memory_limit};
@@ -168,7 +171,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let is_passive = listed.as_ref().is_ok_and(Listing::is_passive);
     let goal = |replica: &Replica<'_>| replica.state().pending().last().map(|goal| goal.era);
     let interrupted = goal(&replica);
-    let synced = listed.and_then(|source| {
+    let synced = listed.clone().and_then(|source| {
         replica.sync(remote.as_mut().expect("it has listed"), &source, how, &mut terminal)
     });
     drop(terminal);
@@ -182,6 +185,12 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
             }
 
             let cloned = keep_history(path, history.as_mut(), &mut replica);
+            if let (Some(remote), Ok(source)) = (&mut remote, &listed) {
+                let error = cloned.as_ref().err().map(|failure| reason(path, failure));
+                let span = span_of(history.as_ref(), &replica);
+                warn_if_untold(replica.report(remote, source, error, span));
+            }
+
             let clone = cloned.as_ref().ok().and_then(Option::as_deref);
             let status = report(options, &replica, (&synced, clone), &connection?)?;
             return cloned.map(|_| status);
@@ -209,7 +218,46 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
 
     let mut device = Retrying::new(&mut locked.device);
     let mut reopened = Replica::open(&mut device).ok().flatten();
+    if let Some(replica) = &reopened
+        && listed.is_ok()
+        && !matches!(error, Error::Pipe(_) | Error::Malformed(_))
+    {
+        tell_failure(options, replica, &failure, span_of(history.as_ref(), replica));
+    }
     Err(record(path, &volume, reopened.as_mut(), failure))
+}
+
+fn span_of(history: Option<&History>, replica: &Replica<'_>) -> Option<HistorySpan> {
+    history?.span(replica.state().base()?.spec.time_s)
+}
+
+/// A failure without the replica's path, because the source stores only the start of it.
+fn reason(path: &Path, failure: &Failure) -> String {
+    let rest = failure.what.trim_prefix(&plain(path.display()));
+    rest.trim_start_matches([':', ' ']).to_owned()
+}
+
+/// Tells the source why the update has failed. The run's own connection may have answers in flight.
+fn tell_failure(
+    options: &Options,
+    replica: &Replica<'_>,
+    failure: &Failure,
+    span: Option<HistorySpan>,
+) {
+    // The source notices the failure in any case, when the replica falls behind.
+    let (Ok(mut connection), Ok(nonce)) = (Connection::start(&options.source), random()) else {
+        return;
+    };
+    let mut remote = Remote::new(&mut connection, nonce);
+    let error = Some(reason(&options.owned.replica, failure));
+    let _ = remote.list().and_then(|source| replica.report(&mut remote, &source, error, span));
+}
+
+/// Warns if a run that has done its work could not tell the source.
+pub(super) fn warn_if_untold(told: Result<(), Error>) {
+    if let Err(error) = told {
+        log::warn(&format!("the source has not stored this replica's report: {}", plain(error)));
+    }
 }
 
 /// Adds the updated replica to its history. A failure is recorded, so that it raises an alert.

@@ -1,10 +1,11 @@
 //! The clock, the progress line and the warnings of a command that talks to a source.
 
+use super::history::History;
 use crate::admin::snapshots::now_s;
 use crate::failure::Failure;
 use crate::progress::Progress;
 use crate::volume::random::random;
-use outrider_direct::replica::Host;
+use outrider_direct::replica::{BadBlock, Host};
 use outrider_hosted::sys::log;
 use std::hash::{BuildHasher, RandomState};
 
@@ -13,13 +14,23 @@ pub(super) struct Terminal {
     /// A hash with a random key, which makes each random number from the last.
     hasher: RandomState,
     last_number: u64,
+    /// The clones that learn of bad blocks, and the ID of their volume.
+    pub(super) history: Option<(History, u64)>,
+    /// One of them has not learned of some.
+    pub(super) has_missed_clone: bool,
 }
 
 impl Terminal {
     pub(super) fn new() -> Result<Terminal, Failure> {
         let hasher = RandomState::new();
         let last_number = u64::from_le_bytes(random()?);
-        Ok(Terminal { progress: Progress::new(), hasher, last_number })
+        Ok(Terminal {
+            progress: Progress::new(),
+            hasher,
+            last_number,
+            history: None,
+            has_missed_clone: false,
+        })
     }
 }
 
@@ -40,5 +51,12 @@ impl Host for Terminal {
     fn warn(&mut self, what: &str) {
         self.progress.erase();
         log::warn(what);
+    }
+
+    fn on_bad_blocks(&mut self, found: &[BadBlock]) {
+        let Some((history, fsid)) = &self.history else { return };
+        self.progress.erase();
+        let shared = history.share_bad_blocks(*fsid, found);
+        self.has_missed_clone |= !shared.inspect_err(|why| log::warn(&why.what)).unwrap_or(false);
     }
 }

@@ -4,6 +4,8 @@
 use super::Owned;
 use super::command::{self, Connection};
 use super::files::Report;
+use super::history::History;
+use super::sync::warn_if_untold;
 use super::terminal::Terminal;
 use crate::failure::Failure;
 use crate::volume::offline::replica::{Locked, claim, explain, no_replica};
@@ -25,6 +27,9 @@ const ERRORS_LEFT: u8 = 4;
 ///
 /// Both sides read all data of the replica's snapshots, but only hashes and differing blocks are
 /// sent. The replica's metadata is verified by its own checksums. No update can run meanwhile.
+///
+/// The source lists the bad data that it turns out to have. The clones of the replica's history get
+/// the same corrections, and list the blocks for which no checksum tells.
 ///
 /// Exit codes follow fsck(8): 0 no differences, 1 all were corrected, 4 some are left, 8 the
 /// command failed. With --for, the differences that earlier runs have left count too, until a
@@ -67,15 +72,21 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
 
     let mut connection = Connection::start(&options.source)?;
     let mut terminal = Terminal::new()?;
+    terminal.history = History::noted(path)?.map(|history| (history, replica.volume().fsid()));
     let mut remote = Remote::new(&mut connection, random()?);
-    let verified =
-        remote.list().and_then(|source| replica.verify(&mut remote, &source, how, &mut terminal));
+    let verified = remote.list().and_then(|source| {
+        let verified = replica.verify(&mut remote, &source, how, &mut terminal)?;
+        warn_if_untold(replica.report(&mut remote, &source, None, None));
+        Ok(verified)
+    });
+    let has_missed_clone = terminal.has_missed_clone;
     drop(terminal);
     let verified = verified.map_err(|error| explain(path, &connection.explain(error)))?;
 
     report(options, &replica, &verified, fix)?;
     Ok(match verified {
         Verified { left: 1.., .. } => ERRORS_LEFT,
+        _ if has_missed_clone => ERRORS_LEFT,
         _ if options.time_s.is_some() && replica.state().differing_blocks() > 0 => ERRORS_LEFT,
         Verified { fixed: 1.., .. } => CORRECTED,
         Verified { .. } => 0,
@@ -97,6 +108,10 @@ fn report(
             Difference::SourceBad => {
                 ("source_bad", "bad on the source; restore it there from a mount of the replica")
             }
+            Difference::SourceBadInOlder => (
+                "source_bad_in_older",
+                "bad in older snapshots of the source; the replica's copy of those is not",
+            ),
             Difference::BothBad => (
                 "both_bad",
                 "bad on the source, and bad or doubtful on the replica; prefer a backup",

@@ -1,5 +1,6 @@
 //! `outrider snapshot list`.
 
+use crate::admin::incidents;
 use crate::admin::served::Served;
 use crate::admin::snapshots::holds::Holds;
 use crate::admin::snapshots::requests::Snapshots;
@@ -48,7 +49,7 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
     let volume = snapshots.volume()?;
     let holds = Holds::query(&mut snapshots)?;
 
-    // The list is shown even if the costs or the schedule cannot be read.
+    // The list is shown even if the costs, the schedule or the incidents cannot be read.
     let warn = |failure: &Failure| log::warn(&failure.what);
     let mut costs = Costs::new(&volume.super_block, &all);
     let costs = costs.read_held(&volume).inspect_err(warn).is_ok().then_some(costs);
@@ -57,6 +58,10 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
         Some(bytes(blocks.max(0) as u64))
     };
     let schedule = Schedule::read(&volume).inspect_err(warn).ok().filter(Schedule::is_set);
+    let health = incidents::read(&volume).inspect_err(warn).ok();
+    let is_corrupt = |snapshot: &Snapshot| {
+        Some(health.as_ref()?.incidents.iter().any(|incident| incident.names_snapshot(snapshot)))
+    };
 
     if is_json {
         let entries = all.iter().map(|snapshot| {
@@ -64,6 +69,7 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
                 "name": snapshot.spec.name.as_str(),
                 "id": snapshot.era.0,
                 "state": state_name(snapshot.state),
+                "corrupt": is_corrupt(snapshot),
                 "created": snapshot.spec.time_s,
                 "private": snapshot.spec.is_private,
                 "views": Vec::from_iter(snapshot.spec.views().iter().map(|dir| dir.0)),
@@ -85,6 +91,7 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
 
     let mut rows = vec![output::heading(["NAME", "CREATED", "FREES", "STATE"])];
     for snapshot in &all {
+        let corrupt = if is_corrupt(snapshot) == Some(true) { ", corrupt" } else { "" };
         let private = if snapshot.spec.is_private { ", private" } else { "" };
         let hold = holds.describe(snapshot).map(|why| format!(", {why}")).unwrap_or_default();
         let replica = snapshot.spec.replica().map(|name| format!(", for the replica {name}"));
@@ -92,7 +99,8 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
             snapshot.spec.name.as_str().to_owned(),
             show_time(snapshot.spec.time_s),
             frees(snapshot).map_or("-".to_owned(), size::show),
-            [state_name(snapshot.state), private, &replica.unwrap_or_default(), &hold].concat(),
+            [state_name(snapshot.state), corrupt, private, &replica.unwrap_or_default(), &hold]
+                .concat(),
         ]);
     }
 

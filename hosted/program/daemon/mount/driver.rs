@@ -114,6 +114,10 @@ impl Owner<MountNode> for MountDriver {
             let files = Vec::from_iter(node.inodes_with_write_error());
             fault::report_repeated(IncidentKind::LostWrite, &files, message);
         }
+        if node.poll_failing_device() {
+            let message = "a mount keeps failing to read the device; check its host's path";
+            fault::report_repeated(IncidentKind::FailedIo, &[], message);
+        }
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),

@@ -5,6 +5,7 @@
 //! without the lock.
 
 use super::event_log::{EventLog, describe_role};
+use super::peers::Peers;
 use super::{Config, Node, Outcome};
 use crate::daemon::fence::FenceQueue;
 use crate::daemon::watchdog::{Report, Watchdog};
@@ -15,20 +16,29 @@ use outrider_hal::Instant;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::platform::reservation::Keeper;
 use outrider_hosted::platform::wait::Waker;
-use outrider_hosted::sys::fault::OUTBOX;
+use outrider_hosted::sync::locked;
+use outrider_hosted::sys::fault::{self, IncidentKind, OUTBOX};
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log::Level;
 use outrider_hosted::sys::procfs::host_name;
 use outrider_hosted::sys::sd_notify;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The interval at which the server gets this host's clock, which may be set.
 const HOST_INTERVAL: Duration = Duration::from_mins(1);
 
+/// A former leader that has not completed its I/O after this time has lost its device.
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+/// The interval at which it says so again.
+const DRAIN_REPORT_INTERVAL: Duration = Duration::from_mins(1);
+
 pub(super) struct ServerDriver {
     log: EventLog,
     host_due: Instant,
+    /// Shared with the reporter of incidents.
+    peers: Arc<Mutex<Peers>>,
     watchdog: Option<Watchdog>,
     /// The next report to the watchdog.
     report: Report,
@@ -38,6 +48,10 @@ pub(super) struct ServerDriver {
     role: Role,
     /// `role` has changed since the last `deliver`.
     role_changed: bool,
+    /// While the server steps down, the time of the next report that it cannot.
+    drain_report_at: Option<Instant>,
+    /// That report is due.
+    is_drain_stuck: bool,
     /// An embedded server does not notify the service manager, whose service is the mount.
     embedded: bool,
     outcome: Option<Outcome>,
@@ -57,18 +71,22 @@ impl ServerDriver {
         log: EventLog,
         watchdog: Option<Watchdog>,
         fence_queue: Option<FenceQueue>,
+        peers: Arc<Mutex<Peers>>,
         main_waker: &Waker,
     ) -> (ServerDriver, Receiver<Outcome>) {
         let (sender, receiver) = sync_channel(1);
         let driver = ServerDriver {
             log,
             host_due: Instant(0),
+            peers,
             watchdog,
             report: Report::Idle,
             watchdog_lost: false,
             is_in_quorum: false,
             role: Role::Starting,
             role_changed: false,
+            drain_report_at: None,
+            is_drain_stuck: false,
             embedded: config.embedded,
             outcome: None,
             outcome_sender: Some(sender),
@@ -79,6 +97,21 @@ impl ServerDriver {
         };
         (driver, receiver)
     }
+
+    /// Notices a leader that cannot step down, because its last writes or their flush do not
+    /// succeed. It uses no quorum block meanwhile, so the core sees no failure.
+    fn check_drain(&mut self, now: Instant) {
+        if !matches!(self.role, Role::Draining(_)) {
+            self.drain_report_at = None;
+            return;
+        }
+
+        let report_at = self.drain_report_at.get_or_insert(now.plus(DRAIN_MAX));
+        if *report_at <= now {
+            *report_at = now.plus(DRAIN_REPORT_INTERVAL);
+            self.is_drain_stuck = true;
+        }
+    }
 }
 
 impl Owner<Node> for ServerDriver {
@@ -87,6 +120,7 @@ impl Owner<Node> for ServerDriver {
             server.set_host(now, &ClientInfo::new(&host_name(), b"", clock_ms()));
             self.host_due = now.plus(HOST_INTERVAL);
         }
+        locked(&self.peers).update(server.voter());
         while let Some(incident) = server.poll_incident() {
             OUTBOX.add(&incident);
         }
@@ -110,6 +144,7 @@ impl Owner<Node> for ServerDriver {
             self.role = server.voter().role();
             self.role_changed = true;
         }
+        self.check_drain(now);
         self.report = match (server.voter().lease_end(), self.report) {
             (Some(until), _) => Report::Active(until),
             (None, _) if server.is_quiet() => Report::Idle,
@@ -121,7 +156,10 @@ impl Owner<Node> for ServerDriver {
             server.stop();
             return Next::Again;
         }
-        if server.is_over() { Next::End } else { Next::Sleep }
+        if server.is_over() {
+            return Next::End;
+        }
+        self.drain_report_at.map_or(Next::Sleep, Next::SleepUntil)
     }
 
     fn deliver(&mut self) {
@@ -133,6 +171,10 @@ impl Owner<Node> for ServerDriver {
             self.log.push(Level::Info, role.clone());
         }
         self.log.flush();
+        if std::mem::take(&mut self.is_drain_stuck) {
+            let message = "a former leader cannot complete its I/O; check its host's path";
+            fault::report(IncidentKind::FailedIo, &[], message);
+        }
         // After the flush, so that the log has an eviction before the result of its fence.
         if let (Some(queue), Some(fence)) = (&self.fence_queue, self.fence.take()) {
             queue.push(fence);

@@ -102,7 +102,12 @@ impl EventLog {
             self.push(event.level(), event.to_string());
         }
         let problem = server.voter().device_problem();
-        if problem != self.problem {
+        // Without a path, reads and writes fail in turn.
+        let is_same_outage = matches!(
+            (self.problem, problem),
+            (Some(DeviceProblem::Unreadable(_)), Some(DeviceProblem::OwnWrite(_)))
+        );
+        if problem != self.problem && !is_same_outage {
             self.problem = problem;
             let level = if problem.is_some() { Level::Warning } else { Level::Notice };
             self.push(level, describe_device_problem(self.slot, problem));
@@ -115,6 +120,9 @@ fn describe_device_problem(own: Slot, problem: Option<DeviceProblem>) -> String 
         None => "the quorum blocks are usable again".to_owned(),
         Some(DeviceProblem::OwnWrite(error)) => {
             format!("cannot write this slot's quorum block ({error}); retrying")
+        }
+        Some(DeviceProblem::Unreadable(error)) => {
+            format!("cannot read the device ({error}); retrying. Check this host's path to it")
         }
         Some(DeviceProblem::UnreadableSlot(slot)) if slot == own => {
             "this slot's quorum block is unreadable or corrupt; a corrupt block is rewritten after \

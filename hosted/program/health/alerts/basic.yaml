@@ -1,5 +1,4 @@
-# The alerts that do not need the gauge outrider_condition. `alerts.rs` adds their annotations, and
-# generates the other alerts.
+# The alerts that are written by hand. `alerts.rs` adds their annotations, and generates the others.
 groups:
   - name: outrider
     rules:
@@ -34,19 +33,9 @@ groups:
       - alert: OutriderNearlyFull
         expr: outrider_free_bytes / outrider_volume_bytes < 0.05
         for: 10m
-      - alert: OutriderSnapshotOverdue
-        expr: time() - (max_over_time(outrider_snapshot_timestamp_seconds[7d]) > 0) > 26 * 3600
-          and outrider_snapshot_timestamp_seconds
-          and count_over_time((outrider_snapshot_timestamp_seconds
-            > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
-          or outrider_snapshot_timestamp_seconds - time() > 300
-      - alert: OutriderReplicaBehind
-        expr: time() - max by (uuid, label, replica)
-            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 26 * 3600
-          or time() - max by (uuid, label, replica)
-            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 2 * 3600
-          and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
-          or max by (uuid, label, replica) (outrider_replica_timestamp_seconds) - time() > 300
+      - alert: OutriderGoalMissed
+        expr: outrider_goal_missed > 0
+        for: 15m
       - alert: OutriderReplicaOutdated
         expr: time() - outrider_replica_state_timestamp_seconds > 26 * 3600
           or outrider_replica_state_timestamp_seconds - time() > 300
@@ -56,6 +45,7 @@ groups:
         for: 1h
       - alert: OutriderReplicaDiffers
         expr: outrider_replica_differing_blocks > 0
+          or outrider_condition{condition="replica-differs"} > 0
       - alert: OutriderDataLost
         expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal|lost-incidents"} > 0
       - alert: OutriderNeedsRepair

@@ -24,6 +24,8 @@ const FAULTS: &[(&str, &str, Course)] = &[
     // Another volume is still scraped.
     ("Absent", "outrider_up{uuid='u'}", ["1x70", "1 stale"]),
     ("Absent", "outrider_replica_state_timestamp_seconds{uuid='u'}", ["0+60x70", "0 stale"]),
+    ("GoalMissed", "outrider_goal_missed{goal='replica-age'}", RISES),
+    ("ReplicaDiffers", "outrider_condition{condition='replica-differs'}", RISES),
     ("Down", "outrider_up", FALLS),
     ("MountFails", "outrider_mount_works", FALLS),
     ("ClientEvicted", r#"outrider_mounts{state="cut_off"}"#, RISES),
@@ -55,27 +57,6 @@ const FAULTS: &[(&str, &str, Course)] = &[
 const SLOW_CASES: &[(&str, &str, &str, bool)] = &[
     ("MetadataUnlimited", "outrider_csi_metadata_unlimited", "1x120", true),
     ("MetadataUnlimited", "outrider_csi_metadata_unlimited", "0x110 1x10", false),
-    // Hourly snapshots go on, stop, or are all deleted; daily ones stop.
-    ("SnapshotOverdue", NEWEST, "0+3600x120", false),
-    ("SnapshotOverdue", NEWEST, "0+3600x24 86400x96", true),
-    ("SnapshotOverdue", NEWEST, "0+3600x24 0x96", true),
-    ("SnapshotOverdue", NEWEST, "0x23 86400x23 172800x23 259200x48", true),
-    // There is none, or a trial that is kept or deleted.
-    ("SnapshotOverdue", NEWEST, "0x120", false),
-    ("SnapshotOverdue", NEWEST, "0x9 36000x110", false),
-    ("SnapshotOverdue", NEWEST, "0x9 36000+3600x3 0x110", false),
-    // The newest is dated 30 days ahead.
-    ("SnapshotOverdue", NEWEST, "0+3600x24 2678400x96", true),
-    ("ReplicaBehind", BASE, "0+3600x24 2678400x96", true),
-    // Hourly updates go on, or stop; daily ones go on, or stop.
-    ("ReplicaBehind", BASE, "0+3600x120", false),
-    ("ReplicaBehind", BASE, "0+3600x116 417600x3", true),
-    ("ReplicaBehind", BASE, "0+3600x95 342000x24", true),
-    ("ReplicaBehind", BASE, "0x23 86400x23 172800x23 259200x23 345600x24", false),
-    ("ReplicaBehind", BASE, "0x23 86400x23 172800x23 259200x48", true),
-    // The base was deleted four days ago; or the replica was then created again.
-    ("ReplicaBehind", BASE, "0+3600x24 stale", true),
-    ("ReplicaBehind", BASE, "0+3600x24 stale _x84 396000+3600x10", false),
     // On the replica: daily updates go on, or stop; it has no state; its state is dated ahead.
     ("ReplicaOutdated", STATE, "0x23 86400x23 172800x23 259200x23 345600x24", false),
     ("ReplicaOutdated", STATE, "0x23 86400x23 172800x23 259200x48", true),
@@ -83,8 +64,6 @@ const SLOW_CASES: &[(&str, &str, &str, bool)] = &[
     ("ReplicaOutdated", STATE, "0+3600x24 2678400x96", true),
 ];
 const STATE: &str = "outrider_replica_state_timestamp_seconds";
-const BASE: &str = "outrider_replica_timestamp_seconds{replica='main'}";
-const NEWEST: &str = "outrider_snapshot_timestamp_seconds";
 
 /// A test that only this alert fires after this many intervals, or none.
 fn case(alert: Option<&str>, series: &str, values: &str, (count, unit): (u32, char)) -> Value {

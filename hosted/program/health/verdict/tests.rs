@@ -27,7 +27,7 @@ use std::time::Duration;
 use zerocopy::FromZeros;
 
 /// This host's time.
-const NOON: u64 = 1_800_000_000_000;
+pub(in crate::health) const NOON: u64 = 1_800_000_000_000;
 const HERE: [u8; 16] = [7; 16];
 
 /// An active client on this host.
@@ -49,7 +49,7 @@ fn wait(waiter: u64, holder: u64, seconds: u32) -> LockWaitRecord {
 }
 
 /// The status of a half-full 1 GiB volume with two clients.
-fn answer() -> LeaderStatus {
+pub(in crate::health) fn answer() -> LeaderStatus {
     let status = Status {
         term: Term::new(3, 0),
         commit: CommitNo(9),
@@ -87,18 +87,22 @@ fn answer() -> LeaderStatus {
     }
 }
 
-fn voter(slot: u8, state: SlotState) -> ServerSlot {
+pub(in crate::health) fn voter(slot: u8, state: SlotState) -> ServerSlot {
     let at = Endpoint { addr: [0; 16].into(), port: 7000 + u16::from(slot) };
     ServerSlot { slot: Slot::new(slot).unwrap(), at, state, features_known: None }
 }
 
-fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
+pub(in crate::health) fn observe<'a>(
+    leader: Result<&'a LeaderStatus, &'a str>,
+) -> Observations<'a> {
     let client_infos = leader.map_or(Vec::new(), |answer| answer.client_infos.clone());
     Observations {
         retained: &[],
         unreachable: &[],
         unservable: None,
         is_closed: false,
+        has_checksums: false,
+        listening: &[],
         has_snapshots: false,
         device: "/dev/sdb",
         leader,
@@ -151,8 +155,8 @@ fn volume_without_long_waits_is_healthy() {
     // Short lock waits are normal.
     answer.waits.push(wait(4, 5, 1));
     assert_verdict(&of(&answer), State::Healthy, &["2 clients active", "50% of 1 GiB"]);
-    let voters =
-        [voter(0, SlotState::Running), voter(1, SlotState::Stopped), voter(2, SlotState::New)];
+    let states = [SlotState::Running, SlotState::Running, SlotState::Stopped, SlotState::New];
+    let voters = Vec::from_iter((0..).zip(states).map(|(slot, state)| voter(slot, state)));
     let found = verdict(Ok(&answer), &voters, Duration::ZERO);
     assert_verdict(&found, State::Healthy, &["2 clients"]);
 }
@@ -404,7 +408,7 @@ fn scrubbed_at(finished_ms: u64, errors: u32) -> BadBlockList {
     BadBlockList { summary, blocks: Vec::new() }
 }
 
-fn scrubbed(finished_ms: u64, errors: u32) -> LeaderStatus {
+pub(in crate::health) fn scrubbed(finished_ms: u64, errors: u32) -> LeaderStatus {
     LeaderStatus { bad_blocks: scrubbed_at(finished_ms, errors), ..answer() }
 }
 
@@ -425,7 +429,8 @@ fn scrub_is_overdue_only_if_the_leader_would_know_of_it() {
         let mut answer = scrubbed(finished_ms, 0);
         answer.status.leading_ms = leading_days * DAY;
         let Verdict { state, reasons, findings } = evaluate(&observe(Ok(&answer)));
-        assert_eq!((state, reasons.len(), findings.len()), (State::Healthy, 1, is_overdue.into()));
+        let expected = if is_overdue { State::Degraded } else { State::Healthy };
+        assert_eq!((state, reasons.len(), findings.len()), (expected, 1, is_overdue.into()));
     }
 }
 
@@ -460,8 +465,8 @@ fn schedule_reports_missed_hours_failures_and_early_deletions() {
     };
     let (quiet, advice, degraded) =
         ((State::Healthy, 0), (State::Healthy, 1), (State::Degraded, 1));
-    assert_eq!([3600, 7200].map(|age_s| found(1 << 30, age_s, &|_| ())), [quiet, advice]);
-    assert_eq!(found(1 << 30, -86_400, &|_| ()), advice);
+    assert_eq!([3600, 7200].map(|age_s| found(1 << 30, age_s, &|_| ())), [quiet, degraded]);
+    assert_eq!(found(1 << 30, -86_400, &|_| ()), degraded);
     assert_eq!([found(1000, 7200, &|_| ()), found(1 << 30, 7200, &Schedule::clear)], [quiet; 2]);
     assert_eq!(found(1 << 30, 7200, &|it| it.note_outcome(Outcome::NoSpace, now_s)), degraded);
     let early = [86_399, 86_400].map(|age_s| found(0, 0, &|it| it.note_early(&[9], now_s - age_s)));
@@ -474,14 +479,15 @@ fn findings(seen: &Observations<'_>) -> (Vec<&'static str>, String) {
 }
 
 #[test]
-fn replica_that_is_behind_leaves_the_volume_healthy() {
+fn replica_that_is_behind_degrades_the_volume() {
     let (mut answer, now_s) = (answer(), (NOON / 1000).cast_signed());
     for (age_s, count) in [(-60, 0), (7199, 0), (7200, 1), (86_400, 1)] {
         let old = snapshot(2, Some("main"), now_s - age_s);
         answer.snapshots = Ok(vec![snapshot(1, None, 0), old, snapshot(3, Some("main"), now_s)]);
         let seen = observe(Ok(&answer));
         let (names, text) = findings(&seen);
-        assert_eq!((evaluate(&seen).state, names), (State::Healthy, vec!["replica-behind"; count]));
+        assert_eq!(evaluate(&seen).state == State::Degraded, count > 0);
+        assert_eq!(names, vec!["replica-behind"; count]);
         assert_eq!(text.matches("replica retire /dev/sdb main`").count(), count, "{text}");
     }
 }
@@ -504,7 +510,7 @@ fn remembered_replica_is_as_old_as_its_last_update_whatever_its_snapshots() {
     let mut seen = observe(Ok(&answer));
 
     for (progress, age_s, words) in [
-        (ReplicaProgress::Begun, 60, "has finished no update in 1 min"),
+        (ReplicaProgress::Begun, 7200, "has finished no update in 2 h"),
         (ReplicaProgress::Updated, 7200, "is 2 h 0 min behind"),
     ] {
         seen.health.note_replica(&KnownReplica::new("main", progress, now_s - age_s));
@@ -525,14 +531,32 @@ fn only_time_that_is_known_to_have_passed_ends_an_incident_and_never_a_loss() {
         evaluate(&seen).state
     };
 
-    // The leader's list of bad blocks reports the other two. Kind 200 is of a later version.
-    let listed = [IncidentKind::LostMetadata, IncidentKind::ScrubErrors];
+    // The leader's lists report three, and the policy one. Kind 200 is unknown.
+    let listed = [
+        IncidentKind::ReplicaError,
+        IncidentKind::LostMetadata,
+        IncidentKind::ScrubErrors,
+        IncidentKind::CorruptSnapshots,
+    ];
     let kinds = IncidentKind::ALL.into_iter().filter(|kind| !listed.contains(kind));
     for (kind, is_loss) in kinds.map(|kind| (kind as u8, kind.is_loss())).chain([(200, true)]) {
         for time_ms in [NOON - 599_000, 0, NOON + 3_600_000] {
             assert_eq!(state(kind, time_ms), State::Degraded, "{kind} at {time_ms}");
         }
         assert_eq!(state(kind, NOON - 600_000) == State::Degraded, is_loss, "{kind}");
+    }
+}
+
+#[test]
+fn incident_is_accepted_by_the_name_of_the_condition_that_shows_it() {
+    let answer = answer();
+    for kind in IncidentKind::ALL {
+        let mut seen = observe(Ok(&answer));
+        seen.health.incidents.add(&Incident::new(kind, b"web1", NOON, b"why"));
+
+        let name = crate::health::incidents::condition_name(Some(kind));
+        assert!(super::CONDITIONS.iter().any(|condition| condition.name == name), "{name}");
+        assert!(findings(&seen).0.iter().all(|shown| *shown == name), "{name}");
     }
 }
 

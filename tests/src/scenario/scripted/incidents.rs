@@ -1,16 +1,18 @@
 //! Scripts for the incidents that the leader stores in the health block.
 
 use super::Script;
-use super::bad_data::durable;
+use super::bad_data::{admin_state, durable};
 use super::checksums::pair::Pair;
 use super::checksums::pair::Step::{Checksums, Commit, Swap, Write};
 use super::freezes::ask;
-use super::journals::stage::OTHER;
+use super::journals::stage::{OTHER, WRITER};
 use super::offline::agent::{BLOCK, blocks, read_op};
 use crate::check::Violation;
 use crate::scenario::operator::Operator;
 use crate::sim::cluster::Cluster;
-use crate::sim::time::SECOND;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MINUTE, SECOND};
+use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::op::OpError;
 use outrider_core::client::op::checksums::ChecksumAction::Off;
@@ -20,7 +22,9 @@ use outrider_core::format::health_block::HealthState;
 use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::slot_copies::SlotCopies;
-use outrider_core::format::wire::message::{ClientRequest, ScrubRecord};
+use outrider_core::format::wire::message::{ClientRequest, ScrubRecord, ScrubScope};
+use outrider_core::quorum::DeviceProblem;
+use outrider_core::server::Server;
 
 /// Runs until a leader has answered the request. Returns what is durable at that moment.
 fn send(stage: &mut Cluster, request: ClientRequest<'static>) -> Result<Vec<Incident>, Violation> {
@@ -135,6 +139,63 @@ fn paths() -> Result<(), Violation> {
             && only.kind() == Some(IncidentKind::FailedIo)
             && only.files().eq([file.ino]));
         pair.stage.require(&format!("only the first blames the host: {found:?}"), is_first_only)?;
+    }
+    Ok(())
+}
+
+/// An idle mount and a standby lose their paths, while the leader keeps its own.
+pub const IDLE_PATHS: Script = Script { name: "idle nodes report a lost path", run: idle_paths };
+
+fn idle_paths() -> Result<(), Violation> {
+    let mut stage = Cluster::new(&[])?;
+    let standby = HostId(1 - stage.leader().0);
+    let reports = |stage: &mut Cluster| {
+        let mounts = [WRITER, OTHER].map(|host| {
+            stage.world.with(host, |at: &mut Platform, _| at.mount.poll_failing_device())
+        });
+        let incident = stage.world.with(standby, |at: &mut Server<'static>, _| at.poll_incident());
+        let kind = incident.flatten().and_then(|incident| incident.kind());
+        (mounts.map(|mount| mount == Some(true)), kind)
+    };
+
+    stage.wait(SECOND * 10)?;
+    stage.world.fail_disk_path(WRITER);
+    stage.world.fail_disk_path(standby);
+    stage.wait(SECOND * 3)?;
+    let early = reports(&mut stage);
+    stage.require("a short outage is not reported", early == ([false; 2], None))?;
+
+    for wait in [SECOND * 20, MINUTE] {
+        stage.wait(wait)?;
+        let found = reports(&mut stage);
+        let is_right = found == ([true, false], Some(IncidentKind::FailedIo));
+        stage.require(&format!("both report it, and no other node: {found:?}"), is_right)?;
+    }
+
+    let problem = stage.server(standby).voter().device_problem();
+    let blames_slot = matches!(problem, None | Some(DeviceProblem::UnreadableSlot(_)));
+    stage.require(&format!("the standby blames no other server: {problem:?}"), !blames_slot)
+}
+
+/// A scrub reports its metadata, and much later its data, each to another leader.
+pub const SCRUB_PARTS: Script = Script { name: "a scrub ends with its data", run: scrub_parts };
+
+fn scrub_parts() -> Result<(), Violation> {
+    let mut stage = Cluster::new(&[])?;
+    // The part, its time and its findings; then the stored times and errors.
+    for (scope, time_s, findings, expected) in [
+        (ScrubScope::Whole, 1, 0, (1000, 1, 0)),
+        (ScrubScope::Metadata, 2, 3, (1000, 2, 3)),
+        (ScrubScope::Data, 9, 0, (9000, 2, 3)),
+        (ScrubScope::Metadata, 10, 0, (9000, 10, 0)),
+    ] {
+        let record = ScrubRecord::new(time_s * 1000, 1, findings).with_scope(scope);
+        let incidents = send(&mut stage, ClientRequest::ScrubFinished(record))?;
+        let errors: u32 = incidents.iter().map(|entry| entry.count.get()).sum();
+        let state = admin_state(&stage);
+        let found = (state.scrubbed_ms, state.metadata_scrubbed_s, errors);
+        stage.require(&format!("{scope:?} leaves {expected:?}: {found:?}"), found == expected)?;
+        replace_leader(&mut stage)?;
     }
     Ok(())
 }

@@ -112,30 +112,33 @@ fn long_waits() -> Result<(), Violation> {
     ends(&mut stage, WRITER, queued, MINUTE)
 }
 
-/// Allocations fail on a volume that is almost empty.
+/// Allocations fail on a volume that is almost empty. Only those that nearly fit count.
 pub const NO_SPACE: Script = Script { name: "a lasting lack of space is reported", run: no_space };
 
 fn no_space() -> Result<(), Violation> {
     let mut stage = start_for(8)?;
     let File { ino, handle, .. } = stage.put("large")?;
     let allocate = |len| Op::Fallocate { ino, handle, at: 0, len, mode: FallocateMode::Allocate };
-    let fail = |stage: &mut Cluster, times| {
+    let free = writer(&stage.world).space().blocks_available * 4096;
+    let fail = |stage: &mut Cluster, len, times| {
         (0..times).try_for_each(|_| {
-            let id = begin(&mut stage.world, WRITER, allocate(1 << 40));
+            let id = begin(&mut stage.world, WRITER, allocate(len));
             let ended = outcome(&mut stage.world, WRITER, id, MINUTE)?;
             stage.require("it lacks space", matches!(ended, Some(Err(OpError::NoSpace))))?;
             stage.wait(SECOND * 3)
         })
     };
     let is_named = |it: &TroubleRecord| it.refusals == 3 && it.refusal_ino == ino.0;
-    fail(&mut stage, 2)?;
+    fail(&mut stage, free * 3, 4)?;
+    require_none(&mut stage, "after requests for far more than is free")?;
+    fail(&mut stage, free * 3 / 2, 2)?;
     require_none(&mut stage, "after two failures")?;
-    fail(&mut stage, 1)?;
+    fail(&mut stage, free * 3 / 2, 1)?;
     require_of_writer(&mut stage, "the third failure", is_named)?;
     call(&mut stage.world, WRITER, allocate(8192))?;
     stage.wait(SECOND * 5)?;
     require_none(&mut stage, "after a success")?;
-    fail(&mut stage, 3)?;
+    fail(&mut stage, free * 3 / 2, 3)?;
     require_of_writer(&mut stage, "the next series", is_named)?;
     stage.wait(SECOND * 90)?;
     require_none(&mut stage, "long after the last failure")

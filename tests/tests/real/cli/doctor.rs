@@ -64,3 +64,18 @@ fn volume_is_unchanged_even_if_it_is_named_as_the_report() {
     assert_eq!(problems(&volume.device()), ["state", "fencing", "standby", "versions"]);
     assert!(fs::read(volume.device()).unwrap() == before);
 }
+
+#[test]
+fn replica_is_no_broken_volume() {
+    let Some(volume) = Volume::with("64M", 1, &["-O", "snapshots"]) else { return };
+    let mut server = volume.serve();
+    super::offline_data::sh(
+        volume.dir(),
+        "$O replica sync replica --create -- $O replica serve volume",
+    );
+    server.stop();
+
+    let replica = volume.dir().join("replica");
+    assert_eq!(problems(&replica), [""; 0]);
+    assert!(compare(&["doctor"], &replica, &[]).to_string().contains("outrider replica status"));
+}

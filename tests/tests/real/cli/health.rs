@@ -134,9 +134,11 @@ fn failing_calls_reach_status_doctor_and_the_gauge() {
         text("metrics").lines().any(|line| line.starts_with(series) && line.ends_with(value))
     };
     until("the gauge is clear", || has_gauge(" 0").then_some(()));
+    let space = rustix::fs::statvfs(&at).unwrap();
+    let too_much = space.f_bavail * space.f_frsize * 3 / 2;
     let while_failing = |what, is_so: &dyn Fn() -> bool| {
         until(what, || {
-            assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, 1 << 30), Err(Errno::NOSPC));
+            assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, too_much), Err(Errno::NOSPC));
             is_so().then_some(())
         });
     };
@@ -165,6 +167,21 @@ fn mount_of_fstab_is_missed_until_it_is_made() {
         namespace.sh(&format!("$OUTRIDER {command} $D/volume || true")).contains("is in /etc/fstab")
     };
     assert!(is_missed("status --brief") && is_missed("doctor --json"));
+
+    // A monitor names the mount point, or nothing.
+    let brief =
+        |path| namespace.sh(&format!("$OUTRIDER status --brief {path} 2>&1 || echo exit $?"));
+    let says = |text: String, words, end| {
+        assert!(text.contains(words) && text.trim_end().ends_with(end), "{text}");
+    };
+    says(brief("$D/at/dir"), "is in /etc/fstab, but is not mounted; run", "exit 1");
+    assert!(brief("").contains("is in /etc/fstab, but is not mounted; run"));
+    says(brief("$D/etc"), "is not in a mounted Outrider volume", "exit 3");
+    says(brief("LABEL=no-such-volume"), "no-such-volume", "exit 3");
+    namespace.sh("mv $D/volume $D/away");
+    says(brief("$D/at"), "is in /etc/fstab, but is not mounted: ", "exit 3");
+    namespace.sh("mv $D/away $D/volume");
+
     namespace.sh("mount -a");
     assert!(!is_missed("status --brief") && !is_missed("doctor --json"));
     namespace.sh("umount $D/at");

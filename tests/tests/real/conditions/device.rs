@@ -99,6 +99,18 @@ pub(super) fn host_loses_its_path(site: &mut Site) -> Remedy {
     })
 }
 
+/// No program uses the mount.
+pub(super) fn idle_host_loses_its_path(site: &mut Site) -> Remedy {
+    site.device().set_fault(Fault::Outage(0..usize::MAX));
+    site.client().expect_line("keeps failing to read the device");
+
+    remedy(|site, _| {
+        site.repair_path();
+        // The name of the condition serves as well as that of the kind.
+        site.sh("outrider incidents accept two path-failing | grep 'no incidents'");
+    })
+}
+
 pub(super) fn write_hangs(site: &mut Site) -> Remedy {
     create_file(site);
     let held = site.device().hold_write_of(&fs::read(site.path("new")).unwrap());
@@ -171,12 +183,25 @@ pub(super) fn spare_cannot_be_rewritten(site: &mut Site) -> Remedy {
 
 /// Corrupts blocks in the middle of the largest run, and has a scrub find them.
 fn lose_item_blocks(site: &mut Site, count: u64) {
+    create_links(site, count);
+    corrupt_largest_run(site, count);
+
+    site.start();
+    site.exits("outrider scrub one", 4);
+    site.lasting_alerts = CORRUPTION_ALERT;
+}
+
+/// Creates links for more than `count` blocks.
+fn create_links(site: &Site, count: u64) {
     // The targets of the links fill the middle of the run, so that no mount needs those blocks.
     site.sh(&format!(
         "cd one; for n in $(seq {}); do ln -s $(printf %03000d $n) $n; done",
         20 + 4 * count
     ));
+}
 
+/// Stops the site, and corrupts `count` blocks.
+fn corrupt_largest_run(site: &mut Site, count: u64) {
     // With a server, a compaction could replace the run before it is corrupted.
     site.stop();
     let manifest = site.volume.print("manifest").unwrap();
@@ -185,10 +210,6 @@ fn lose_item_blocks(site: &mut Site, count: u64) {
     assert!(blocks(&run) > count + 4, "{run}");
     let first = run["blkno"].as_u64().unwrap() + (blocks(&run) - count) / 2;
     (first..first + count).for_each(|blkno| overwrite(site, blkno));
-
-    site.start();
-    site.exits("outrider scrub one", 4);
-    site.lasting_alerts = CORRUPTION_ALERT;
 }
 
 fn repair(site: &mut Site, finding: &Finding) {
@@ -212,6 +233,46 @@ pub(super) fn scrub_finds_errors(site: &mut Site) -> Remedy {
     remedy(repair)
 }
 
+/// Has a repair keep these snapshots, which share a lost block with the live files.
+fn corrupt_snapshots(site: &mut Site, names: &str) {
+    site.sh("outrider enable snapshots one; outrider snapshot create one sound");
+    create_links(site, 1);
+    site.sh(&format!("for name in {names}; do outrider snapshot create one $name; done"));
+    corrupt_largest_run(site, 1);
+    site.exits("outrider repair --no-undo volume", 1);
+    site.start();
+}
+
+/// The names of the snapshots that the list marks.
+fn marked_snapshots(site: &Site) -> String {
+    site.sh("outrider snapshot list one | awk '/ready, corrupt/ { print $1 }' | xargs")
+}
+
+pub(super) fn repair_keeps_a_corrupt_snapshot(site: &mut Site) -> Remedy {
+    corrupt_snapshots(site, "monday");
+    assert_eq!(marked_snapshots(site), "monday\n");
+
+    remedy(|site, finding| {
+        site.sh(finding.command("outrider snapshot delete"));
+        poll("the leader has ended the incident", || {
+            site.try_sh("outrider incidents list one").status.success().then_some(())
+        });
+    })
+}
+
+/// The operator has accepted what the repair had stored.
+pub(super) fn scrub_finds_corrupt_snapshots(site: &mut Site) -> Remedy {
+    corrupt_snapshots(site, "monday tuesday");
+    site.sh("outrider incidents accept one corrupt-snapshots");
+    assert_eq!(marked_snapshots(site), "\n");
+    site.exits("outrider scrub one", 4);
+
+    remedy(|site, _| {
+        site.sh(&format!("outrider snapshot delete --wait one {}", marked_snapshots(site)));
+        site.sh(site.await_finding("metadata-lost", "").command("outrider scrub"));
+    })
+}
+
 pub(super) fn many_blocks_are_lost(site: &mut Site) -> Remedy {
     lose_item_blocks(site, 40);
 
@@ -223,7 +284,7 @@ pub(super) fn many_blocks_are_lost(site: &mut Site) -> Remedy {
 }
 
 pub(super) fn last_scrub_is_old(site: &mut Site) -> Remedy {
-    site.sh_at("-1201h", "outrider scrub one");
+    site.sh_at("-1201h", "outrider scrub --data one");
 
     remedy(|site, finding| _ = site.sh(finding.command("outrider scrub")))
 }

@@ -1,6 +1,6 @@
 //! The faults of a replica: as conditions of its source, and as alerts on its own metrics.
 
-use super::site::Site;
+use super::site::{Site, poll};
 use super::{CLOCKS, Remedy, SNAPSHOTS, alerts, remedy};
 use crate::checksums::locate;
 
@@ -26,9 +26,63 @@ pub(super) fn base_holds_space(site: &mut Site) -> Remedy {
 pub(super) fn replica_is_abandoned(site: &mut Site) -> Remedy {
     site.sh_at("-2d", SYNC);
 
-    // The alert cannot tell a retired replica from a lost one, so the remedy is to silence it.
-    site.lasting_alerts = &["OutriderReplicaBehind"];
     remedy(|site, finding| _ = site.sh(finding.command("outrider replica retire")))
+}
+
+/// The source learns why, and of its bad data.
+pub(super) fn updates_fail(site: &mut Site) -> Remedy {
+    site.sh_at("-90m", SYNC);
+    site.sh("outrider policy set one --replica-age 1h");
+    corrupt_new_file(site, "volume", "true");
+    site.exits(SYNC, 1);
+
+    remedy(|site, _| {
+        site.sh(&format!("rm one/file; {SYNC}; sync one"));
+        await_no_bad_data(site);
+    })
+}
+
+/// Writes a file, runs a command, and then spoils the file's first block on this device.
+fn corrupt_new_file(site: &Site, device: &str, command: &str) {
+    site.sh(&format!("head -c 64K /dev/urandom >one/file; sync one; {command}"));
+    let blkno = locate(&site.volume, "one/file", 0);
+    site.sh(&format!("dd if=/dev/zero of={device} bs=4K seek={blkno} count=1 conv=notrunc,fsync"));
+}
+
+fn await_no_bad_data(site: &Site) {
+    poll("the list is empty", || {
+        site.try_sh("outrider bad-data verify two").status.success().then_some(())
+    });
+}
+
+pub(super) fn replica_rots(site: &mut Site) -> Remedy {
+    corrupt_new_file(site, "replica", SYNC);
+    site.exits(&format!("{VERIFY} {SOURCE}"), 4);
+
+    remedy(|site, _| _ = site.exits(&format!("{VERIFY} --fix {SOURCE}"), 1))
+}
+
+/// No program reads the file, so only the comparison can tell.
+pub(super) fn source_rots(site: &mut Site) -> Remedy {
+    corrupt_new_file(site, "volume", SYNC);
+    site.exits(&format!("{VERIFY} --fix {SOURCE}"), 4);
+
+    remedy(|site, _| {
+        site.sh(&format!("rm one/file; {SYNC}; {VERIFY} {SOURCE}; sync one"));
+        await_no_bad_data(site);
+    })
+}
+
+/// The replica and its history are on a volume of their own.
+pub(super) fn old_clone_is_deleted(site: &mut Site) -> Remedy {
+    let far = crate::checksums::Site::new(&["-O", "clones"]).unwrap();
+    let sync = SYNC.replace("replica --create", "far/replica --create --history far");
+    site.sh(&format!("ln -s {} far", far.path("one").display()));
+    site.sh_at("-2d", &sync);
+    site.sh(&format!("rm far/replica.auto-*; {sync}"));
+    far.finish();
+
+    remedy(|site, finding| _ = site.sh(finding.command("outrider policy set")))
 }
 
 /// That retires the replica, but its timer goes on.

@@ -48,7 +48,10 @@ pub(super) struct Setup {
 pub(super) enum Node {
     /// The mount `one`.
     Mount,
+    /// The server of slot 0.
     Server,
+    /// The server of slot 1, which the row starts.
+    Standby,
 }
 
 /// No client is evicted, however slow the machine is.
@@ -171,7 +174,7 @@ impl Site {
         Mount::start(self.set_clock(&mut command).arg(device).arg(&at), &at)
     }
 
-    fn faulty_path(&self, node: Node) -> Option<PathBuf> {
+    pub(super) fn faulty_path(&self, node: Node) -> Option<PathBuf> {
         self.device.as_ref().filter(|_| self.setup.faulty == Some(node)).map(FaultyDevice::path)
     }
 

@@ -123,3 +123,14 @@ os.close(fd); ctypes.memset(pages, 1, 8 << 20)'");
         site.accepted = &["data-lost"];
     })
 }
+
+/// The goal is stored, so it outlasts the leader and the end of a schedule.
+pub(super) fn policy_wants_snapshots(site: &mut Site) -> Remedy {
+    site.sh("outrider policy set one --snapshot-age 1h");
+    site.exits("outrider policy set one --snapshot-age none --history 14", 2);
+    site.replace_leader();
+    site.sh("outrider snapshot auto --off one");
+    assert!(site.exits("outrider policy show two", 1).contains("\nmissed: the volume has no"));
+
+    remedy(|site, finding| _ = site.sh(finding.command("outrider snapshot auto")))
+}

@@ -1,7 +1,7 @@
 //! The history of a replica, in an image file on another volume.
 
-use super::exits;
-use crate::checksums::Site;
+use super::{exits, with_mounted};
+use crate::checksums::{Site, locate};
 use crate::loop_device::LoopDevice;
 use crate::namespace::Namespace;
 use std::array::from_fn;
@@ -132,6 +132,29 @@ fn full_disk_costs_only_old_clones_that_make_an_update_fit() {
 
     drop(namespace);
     site.finish();
+}
+
+#[test]
+fn comparison_corrects_or_marks_the_clones_that_share_a_bad_block() {
+    let Some((site, far)) = sites() else { return };
+    site.sh(&format!("cp good one/a; cp good one/b; $O checksums off one/b; {}", sync("")));
+    let clone = site.sh("echo far/history/data.auto-*");
+    let clone = clone.trim();
+    for file in ["one/a", "one/b"] {
+        let blkno = locate(&site.volume, file, 0);
+        site.sh(&format!(
+            "for image in far/data {clone}; do
+                dd if=/dev/zero of=$image bs=4K seek={blkno} count=1 conv=notrunc
+            done"
+        ));
+    }
+
+    let verify = "$O replica verify far/data --fix -f -- $O replica serve one";
+    exits(&site, verify, 1, "1 block corrected, 1 listed as doubtful");
+    let script = "cmp good view/a; cat view/b 2>&1 >/dev/null | grep 'Input/output error'";
+    with_mounted(site.volume.dir(), &format!("ro,snapshot {clone}"), script);
+    site.finish();
+    far.finish();
 }
 
 #[test]

@@ -4,6 +4,7 @@
 mod bad_copies;
 mod bad_data;
 mod failover;
+mod findings;
 mod full_disk;
 #[cfg(debug_assertions)]
 mod mutants;

@@ -17,7 +17,7 @@
 //!   client's device: see [`proven_at`](DeviceCheck::proven_at). So a replacement, even a copy of
 //!   the volume, is written to for no longer than that.
 //! * A failed read does not suspend the mount: a device that cannot be read cannot be written
-//!   either.
+//!   either. But failures that last are [reported](DeviceFailures), while a leader serves.
 //! * The mount fails only after two reads show that the device holds something else.
 //! * A read-only mount does not check the [head](crate::format::head): it may be salvaging what is
 //!   left.
@@ -36,7 +36,7 @@ use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{Incarnation, Slot, parse};
 use crate::format::super_block::is_super_of;
 use crate::mutant;
-use crate::quorum::Leader;
+use crate::quorum::{DeviceFailures, Leader};
 use core::ops::Range;
 use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
@@ -80,6 +80,7 @@ pub(crate) struct DeviceCheck<'m> {
     block: Option<&'m mut Block>,
     /// The start time of the current check.
     began: Instant,
+    failures: DeviceFailures,
 }
 
 /// The next block to read.
@@ -139,6 +140,7 @@ impl<'m> DeviceCheck<'m> {
             was_served: false,
             block: arena.slice(1, |_| Block::ZERO)?.first_mut(),
             began: Instant(0),
+            failures: DeviceFailures::default(),
         })
     }
 
@@ -196,6 +198,19 @@ impl<'m> DeviceCheck<'m> {
         };
         let block = self.block.take()?;
         Some(BlockRequest { tag: Tag(self.tag), op: BlockOp::Read(blkno, block) })
+    }
+
+    /// Notes whether the read in flight has failed through a fault of this host. Only the leader's
+    /// quorum block counts, because no leader lasts if that is a bad sector.
+    fn count_read(&mut self, now: Instant, has_failed: bool) {
+        if self.is_reading_entry || self.next != NextRead::Quorum {
+            return;
+        }
+        if has_failed {
+            self.failures.on_failure(now, self.period * PER_LEASE);
+        } else {
+            self.failures.end();
+        }
     }
 
     fn handle_completion(
@@ -302,6 +317,10 @@ impl<'m> Link<'m> {
         mount: Conditions,
         engine: &mut Engine<'_>,
     ) -> Result<(), Refusal> {
+        // Without a leader, the device may be down for all hosts, and the servers report that.
+        let has_failed = done.result.is_err() && self.is_up();
+        self.device_check.count_read(now, has_failed);
+
         let finding =
             self.device_check.handle_completion(done, !mount.is_read_only, &engine.journal);
         mutant!(MountWithoutDeviceCheck => let finding = Finding::Nothing);
@@ -313,6 +332,11 @@ impl<'m> Link<'m> {
             Finding::Reverted => return Err(Refusal::Reverted),
         }
         Ok(())
+    }
+
+    /// Whether a report of failing device checks is due.
+    pub(crate) fn poll_failing_device(&mut self) -> bool {
+        self.device_check.failures.poll_report()
     }
 
     /// The device check's next read, unless the mount has ended.

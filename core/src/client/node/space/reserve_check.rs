@@ -11,6 +11,7 @@
 //! * Some blocks are left for writes, so a volume full of reserved space still accepts small files.
 
 use super::{Borrowed, FREEING_MAX, Space};
+use crate::client::node::engine::Engine;
 use crate::client::node::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -18,9 +19,22 @@ use outrider_hal::Instant;
 /// The longest that other clients' frees may take to appear in the figures.
 const OTHERS_MAX: Duration = Duration::from_secs(1);
 
+/// A reservation of more than this many times the free space is the caller's error, and no sign
+/// that the volume lacks space.
+const OVERSIZE_FACTOR: u64 = 2;
+
 /// Blocks left for writes: a thousandth of the volume, at most 4 MiB.
 fn kept_for_writes(volume_blocks: u64) -> u64 {
     (volume_blocks / 1024).clamp(64, 1024)
+}
+
+/// Ends the check for `blocks` free blocks, and lets the operation go on.
+fn conclude(at: usize, blocks: u64, is_free: bool, engine: &mut Engine<'_>) {
+    let is_oversized = blocks / OVERSIZE_FACTOR > engine.space.blocks_available;
+    let body = engine.slots.body(at);
+    body.task.set_has_space(is_free);
+    body.is_oversized = is_oversized;
+    engine.slots.set_stage(at, Stage::Ready);
 }
 
 impl Space {
@@ -34,10 +48,7 @@ impl Space {
     ) {
         let until = now.plus(OTHERS_MAX);
         match self.has_space(now, blocks, until, cx) {
-            Some(is_free) => {
-                cx.engine.slots.body(at).task.set_has_space(is_free);
-                cx.engine.slots.set_stage(at, Stage::Ready);
-            }
+            Some(is_free) => conclude(at, blocks, is_free, cx.engine),
             None => {
                 if cx.engine.space.blocks_available < blocks {
                     self.reclaim_preallocation(now, cx);
@@ -51,11 +62,10 @@ impl Space {
     pub(crate) fn step_checks(&self, now: Instant, cx: &mut Borrowed<'_, '_>) {
         while let Some(at) =
             cx.engine.slots.oldest_parked(|park| self.parked_space_check(now, park, cx).is_some())
-            && let Stage::Parked(park) = cx.engine.slots.stage(at)
+            && let Stage::Parked(park @ Park::Space { blocks, .. }) = cx.engine.slots.stage(at)
         {
             let is_free = self.parked_space_check(now, &park, cx) == Some(true);
-            cx.engine.slots.body(at).task.set_has_space(is_free);
-            cx.engine.slots.set_stage(at, Stage::Ready);
+            conclude(at, blocks, is_free, cx.engine);
         }
         if cx.engine.slots.waits(|park| matches!(park, Park::Space { .. })) {
             cx.commit.expedite_frees(now.plus(cx.engine.config.timing.statfs_age * 2));

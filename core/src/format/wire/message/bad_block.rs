@@ -18,7 +18,7 @@ use crate::error::Corruption;
 use crate::format::BlockNo;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
-use crate::record;
+use crate::{mutant, record};
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U32, U64};
 
@@ -51,8 +51,11 @@ record! {
         duration_ms: U64,
         /// Number of its findings that need a repair, whether or not they are bad blocks.
         findings: U32,
+        /// A [`ScrubScope`]: 0 the whole scrub, 1 only its metadata, 2 its file data, for which
+        /// only `finished_ms` counts. It is 0 without the feature `SCRUB_PARTS`.
+        scope: u8,
         /// Zero.
-        reserved: [u8; 4],
+        reserved: [u8; 3],
     }
 
     /// The leader's statistics of bad blocks.
@@ -61,9 +64,9 @@ record! {
         found: U64,
         /// Those of them that are healed.
         healed: U64,
-        /// `finished_ms` of the last scrub that this server knows; 0 if there is none.
+        /// `finished_ms` of the last complete scrub that this server knows; 0 if there is none.
         scrub_finished_ms: U64,
-        /// `findings` of that scrub.
+        /// `findings` of the last scrub of the metadata.
         scrub_findings: U32,
         /// Number of listed blocks whose contents are lost.
         lost: U32,
@@ -199,6 +202,21 @@ impl Content<'_> for Verdict {
     }
 }
 
+/// The part of a scrub that has ended.
+///
+/// The metadata takes minutes, and its findings must not wait. The file data can take weeks, and
+/// the scrub is complete only after that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ScrubScope {
+    /// The metadata of a volume that has no checksums of file data.
+    Whole = 0,
+    /// The metadata. The file data is yet to be verified.
+    Metadata = 1,
+    /// The file data, which comes last.
+    Data = 2,
+}
+
 impl ScrubRecord {
     /// Describes a scrub that has just finished.
     #[must_use]
@@ -207,8 +225,28 @@ impl ScrubRecord {
             finished_ms: finished_ms.into(),
             duration_ms: duration_ms.into(),
             findings: findings.into(),
-            reserved: [0; 4],
+            scope: ScrubScope::Whole as u8,
+            reserved: [0; 3],
         }
+    }
+
+    /// The same for this part of a scrub.
+    #[must_use]
+    pub fn with_scope(self, scope: ScrubScope) -> ScrubRecord {
+        ScrubRecord { scope: scope as u8, ..self }
+    }
+
+    /// Whether it has the results of the metadata.
+    #[must_use]
+    pub fn has_metadata(&self) -> bool {
+        self.scope != ScrubScope::Data as u8
+    }
+
+    /// Whether it ends a complete scrub.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        mutant!(MetadataCompletesScrub => return true);
+        self.scope != ScrubScope::Metadata as u8
     }
 }
 
@@ -219,7 +257,7 @@ impl Content<'_> for ScrubRecord {
     fn parse(payload: &[u8]) -> Result<ScrubRecord, Malformed> {
         let record: &ScrubRecord = exact(payload)?;
         reserved(&record.reserved)?;
-        Ok(*record)
+        if record.scope <= ScrubScope::Data as u8 { Ok(*record) } else { Err(Malformed::Value) }
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {

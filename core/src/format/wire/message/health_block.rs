@@ -24,9 +24,9 @@ impl<'p> Content<'p> for &'p KnownReplica {
 
     fn parse(payload: &'p [u8]) -> Result<&'p KnownReplica, Malformed> {
         let replica: &KnownReplica = exact(payload)?;
-        reserved(&replica.reserved)?;
+        reserved(&[replica.report.reserved])?;
         let is_valid =
-            replica.name().is_some() && replica.progress <= ReplicaProgress::Updated as u8;
+            replica.name().is_some() && replica.progress <= ReplicaProgress::Reported as u8;
         if is_valid { Ok(replica) } else { Err(Malformed::Value) }
     }
 

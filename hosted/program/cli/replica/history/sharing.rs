@@ -8,6 +8,7 @@
 
 use outrider_api::Volume;
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::mutant;
 use outrider_hosted::platform::disk::physical_ranges;
 use rangemap::RangeSet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +83,7 @@ impl Sharing {
     pub(super) fn choose(&self, missing_bytes: u64) -> Group {
         let mut chosen = Group::from_iter(0..self.candidates);
         if self.freed_by(&chosen) < missing_bytes {
+            mutant!(HistoryDeletesInVain => return chosen);
             return Group::new();
         }
 
@@ -115,7 +117,72 @@ fn each_range(
 
 #[cfg(test)]
 mod tests {
+    use super::super::expendable;
     use super::{RangeSet, Sharing};
+    use outrider_core::mutant::{Mutant, activate};
+
+    const NOW: i64 = 1000 * 24 + 12;
+
+    /// A history of a volume with 20 files, of which each day rewrites some. An update lacks space.
+    fn run_out_of_space(seed: u64) -> Result<(), String> {
+        let mut state = seed;
+        let mut below = |bound: u64| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) % bound
+        };
+        let days = 1 + below(14).cast_signed();
+        let hours = Vec::from_iter((0..days).map(|day| NOW - 12 - 24 * (days - 1 - day)));
+        let hours = [hours, Vec::from_iter(NOW - 3..=NOW)].concat();
+
+        let mut files = Vec::from_iter(0..20);
+        let mut clones = Vec::new();
+        for next in (100..).step_by(10).take(hours.len()) {
+            for block in next..next + below(4) {
+                files[below(20) as usize] = block;
+            }
+            clones.push(files.clone());
+        }
+
+        let order = expendable(&hours, NOW, true);
+        let blocks_without = |gone: &[i64]| {
+            let kept = hours.iter().zip(&clones).filter(|(hour, _)| !gone.contains(hour));
+            RangeSet::from_iter(kept.flat_map(|(_, clone)| clone).map(|block| *block..block + 1))
+        };
+        let count =
+            |blocks: RangeSet<u64>| blocks.iter().map(|all| all.end - all.start).sum::<u64>();
+        let freed = |gone: &[i64]| count(blocks_without(&[])) - count(blocks_without(gone));
+
+        let staying = blocks_without(&order);
+        let own = |hour: &i64| {
+            let clone = &clones[hours.binary_search(hour).unwrap()];
+            let own = clone.iter().filter(|block| !staying.contains(block));
+            RangeSet::from_iter(own.map(|block| *block..block + 1))
+        };
+        let missing = 1 + below(20);
+        let chosen = Sharing::of(&Vec::from_iter(order.iter().map(own))).choose(missing);
+        let gone = Vec::from_iter(chosen.into_iter().map(|at| order[at]));
+
+        let is_needed = |hour: &i64| {
+            freed(&Vec::from_iter(gone.iter().copied().filter(|other| other != hour))) < missing
+        };
+        let is_enough =
+            if freed(&order) < missing { gone.is_empty() } else { freed(&gone) >= missing };
+        let oldest = hours.iter().find(|hour| !gone.contains(hour)).unwrap();
+        let is_right = is_enough && gone.iter().all(is_needed) && *oldest <= hours[0].max(NOW - 72);
+        is_right.then_some(()).ok_or(format!("seed {seed}: {gone:?} go for {missing} blocks"))
+    }
+
+    #[test]
+    fn no_clone_goes_in_vain_and_one_from_three_days_ago_stays() {
+        (0..300).try_for_each(run_out_of_space).unwrap();
+
+        for mutant in [Mutant::HistoryDeletesInVain, Mutant::HistoryYieldsToUpdate] {
+            activate(Some(mutant));
+            let result = (0..300).try_for_each(run_out_of_space);
+            activate(None);
+            assert!(result.is_err() || !cfg!(debug_assertions), "{mutant:?} is not caught");
+        }
+    }
 
     #[test]
     fn only_deletions_that_free_what_is_missing_are_chosen() {

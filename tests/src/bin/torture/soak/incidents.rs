@@ -93,7 +93,7 @@ impl Soak<'_> {
         Ok(self.leader()? == self.clients.len())
     }
 
-    /// Accepts the image's error from an earlier event, if that is the only incident.
+    /// Accepts the image's errors from an earlier event, if those are the only incidents.
     fn accept_late_error_of_image(&mut self) -> Result<(), Failure> {
         if !self.image_may_report {
             return Ok(());
@@ -105,10 +105,10 @@ impl Soak<'_> {
 
         // Of all nodes, only the image has no host name.
         let list = self.hosts.ask(0, LIST)?;
-        match array(&list["incidents"]) {
-            [only] if only["kind"] == "error" && only["host"].is_null() => self.accept_incidents(),
-            _ => Ok(()),
-        }
+        let is_late = |entry: &serde_json::Value| {
+            (entry["kind"] == "error" || entry["kind"] == "failed-io") && entry["host"].is_null()
+        };
+        if array(&list["incidents"]).iter().all(is_late) { self.accept_incidents() } else { Ok(()) }
     }
 
     /// Fails if an incident is listed.

@@ -4,8 +4,11 @@ use super::disk::{Disk, contents, contents_of, restores, root, runs, spoiled};
 use super::power_cuts::repair_resumes;
 use outrider_core::check::Id;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::health_block::HealthState;
 use outrider_core::format::item::{FileExtent, Mapping, Written};
 use outrider_core::format::key::{FileBlock, Key};
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
 use outrider_direct::Error;
@@ -129,6 +132,36 @@ fn corrupt_snapshot_holds_its_blocks_until_it_is_dropped() {
     assert_eq!((eras(&disk.image), held_blocks(&disk.image)), (vec![2], 0));
 }
 
+/// The eras of the snapshots that the volume remembers as corrupt.
+fn remembered(image: &DiskImage) -> Vec<u32> {
+    let mut health = HealthState::default();
+    for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
+        health.keep_if_newer(image.block(blkno.0), &volume(image).unwrap().volume(), blkno);
+    }
+
+    let is_named = |snapshot: &Snapshot| {
+        health.stored.incidents.iter().any(|incident| incident.names_snapshot(snapshot))
+    };
+    records(image).into_iter().filter(is_named).map(|snapshot| snapshot.era.0).collect()
+}
+
+/// Whether a repair stores the corrupt snapshots once, with or without anything else to do.
+fn are_corrupt_snapshots_remembered() -> bool {
+    let live_run = runs(&good())[0].1.blkno.get();
+    [(HELD_RUN, vec![1]), (live_run, vec![1, 2])].into_iter().all(|(blkno, eras)| {
+        let mut disk = Disk::new(&spoiled(&good(), [blkno]));
+        disk.repair().unwrap();
+        let mut again = Disk::new(&disk.image);
+        again.repair().unwrap();
+        remembered(&disk.image) == eras && !again.is_written()
+    })
+}
+
+#[test]
+fn volume_remembers_the_corrupt_snapshots_that_a_repair_keeps() {
+    assert!(are_corrupt_snapshots_remembered());
+}
+
 fn is_refused(image: &DiskImage) -> bool {
     let mut disk = Disk::new(image);
     disk.repair() == Err(Error::LostSnapshots) && !disk.is_written()
@@ -235,13 +268,14 @@ fn interrupted_repair_of_snapshots_can_be_run_again() {
 #[test]
 fn careless_repairs_of_snapshots_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
-    let rules: [(Mutant, fn() -> bool); 5] = [
+    let rules: [(Mutant, fn() -> bool); 6] = [
         (Mutant::ProtectionAssumed, is_wrong_hold_corrected),
         (Mutant::RepairAdoptsHeldRun, is_held_run_ignored),
         (Mutant::SnapshotDroppedUnasked, || {
             is_refused(&spoiled(&good(), [Tree::Snapshots.leaf().0]))
         }),
         (Mutant::CorruptSnapshotHoldsNothing, holds_blocks_of_lost_items),
+        (Mutant::RepairForgetsCorruptSnapshots, are_corrupt_snapshots_remembered),
         (Mutant::ReusedSnapshotStaysPublic, are_exposed_snapshots_private),
     ];
     for (mutant, rule) in rules {

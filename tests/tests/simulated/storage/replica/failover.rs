@@ -8,23 +8,22 @@ use outrider_core::format::snapshots::HOLD_FOREVER_S;
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_direct::repair::report::Report;
 use outrider_direct::replica::{
-    Error, Replica, Served, SourceAdmin, SyncOptions, plan_promotion, promote,
+    Error, Owner, Replica, Served, SourceAdmin, SyncOptions, plan_promotion, promote,
 };
 use outrider_direct::{Memory, Options, Overlay};
 use outrider_tests::scenario::scripted::snapshots::history::History;
 use outrider_tests::sim::disk_image::DiskImage;
 use std::assert_matches;
 
-fn demoted(source: &mut Source, may_discard: bool) -> DiskImage {
+pub(super) fn demoted(source: &mut Source, may_discard: bool) -> DiskImage {
+    demoted_by(&owner(), source, may_discard)
+}
+
+pub(super) fn demoted_by(owner: &Owner, source: &mut Source, may_discard: bool) -> DiskImage {
     let mut disk = Disk::new(&source.image);
-    Replica::demote(
-        &mut disk,
-        &source.list().unwrap(),
-        SourceAdmin::default(),
-        &owner(),
-        may_discard,
-    )
-    .unwrap();
+    let own = source.list().unwrap();
+    let admin = SourceAdmin::default();
+    Replica::demote(&mut disk, &own, admin, &source.incidents, owner, may_discard).unwrap();
     disk.image
 }
 

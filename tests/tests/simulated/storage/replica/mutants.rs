@@ -1,14 +1,14 @@
 //! The rules that keep a replica complete. Each detector also runs as a test without its mutant.
 
 use super::site::Outcome;
-use super::{bad_copies, bad_data, failover, full_disk, power_cuts, streams, updates};
+use super::{bad_copies, bad_data, failover, findings, full_disk, power_cuts, streams, updates};
 use outrider_core::mutant::{Mutant, activate};
 
 type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 34] = [
+    let detectors: [(Mutant, Detector); 39] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -43,6 +43,11 @@ fn replica_mutants_are_caught() {
         (Mutant::AbandonedUpdateResumes, full_disk::abandoned_update_leaves_a_whole_replica),
         (Mutant::AbandonIgnoresOlderCopy, full_disk::abandoned_update_leaves_a_whole_replica),
         (Mutant::RebaseDiscardsNamed, failover::named_snapshot_of_the_old_site_needs_consent),
+        (Mutant::SourceNotTold, bad_copies::better_copy_wins),
+        (Mutant::LossesLeftBehind, bad_copies::better_copy_wins),
+        (Mutant::ClonesNotCorrected, findings::clone_learns_only_of_its_own_data),
+        (Mutant::CloneCorrectedBlindly, findings::clone_learns_only_of_its_own_data),
+        (Mutant::SourceTrustsReplica, findings::source_lists_only_what_it_confirms),
     ];
     let mut missed = Vec::new();
     for (mutant, detector) in detectors {

@@ -187,7 +187,15 @@ fn device_is_a_volume_or_a_replica_after_any_power_cut_in_a_demotion() {
     let (_, mut site) = behind(0);
     let (image, own) = (site.source.image.clone(), site.source.list().unwrap());
     let (mut whole, findings) = (Disk::new(&image), check(&image, &volume(&image).unwrap()));
-    Replica::demote(&mut whole, &own, SourceAdmin::default(), &owner(), false).unwrap();
+    Replica::demote(
+        &mut whole,
+        &own,
+        SourceAdmin::default(),
+        &site.source.incidents,
+        &owner(),
+        false,
+    )
+    .unwrap();
     cut_each_write(&whole.recording, |_, cut| match volume(&cut) {
         Some(volume) => {
             require(check(&cut, &volume) == findings, "check finds something")?;

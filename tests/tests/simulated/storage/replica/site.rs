@@ -4,6 +4,8 @@ use super::super::repair::disk::{Disk, OPTIONS, contents, contents_of, root, spo
 use super::source::{Link, Source, Tap, data, metadata};
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::health_block::HealthState;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::replica::STATE_BLKNOS;
 use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot};
@@ -11,8 +13,8 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, quorum::Slot};
 use outrider_direct::repair::report::Report;
 use outrider_direct::replica::{
-    Error, Host, Listing, Owner, Promotion, Remote, Replica, State, SyncOptions, Synced, Verified,
-    VerifyOptions, promote,
+    BadBlock, Error, Host, Listing, Owner, Promotion, Remote, Replica, State, SyncOptions, Synced,
+    Verified, VerifyOptions, promote,
 };
 use outrider_direct::{Device, Memory, Options, Overlay, Progress};
 use outrider_tests::check::checksums::scrub;
@@ -41,6 +43,8 @@ pub(super) struct FastHost {
     now_s: i64,
     rng: Rng,
     pub(super) warnings: Vec<String>,
+    /// What comparisons have found for the replica's clones.
+    pub(super) bad_blocks: Vec<BadBlock>,
 }
 
 impl Host for FastHost {
@@ -59,6 +63,10 @@ impl Host for FastHost {
 
     fn warn(&mut self, what: &str) {
         self.warnings.push(what.to_owned());
+    }
+
+    fn on_bad_blocks(&mut self, found: &[BadBlock]) {
+        self.bad_blocks.extend_from_slice(found);
     }
 }
 
@@ -91,7 +99,7 @@ impl Site {
             replica: DiskImage::new(image.blocks()),
             source: Source::new(image, Vec::new()),
             name: "main",
-            host: FastHost { now_s: 1000, rng, warnings: Vec::new() },
+            host: FastHost { now_s: 1000, rng, warnings: Vec::new(), bad_blocks: Vec::new() },
             bytes: 0,
             truth: Truth::new(),
         };
@@ -142,7 +150,7 @@ impl Site {
     }
 
     /// Runs an operation on `disk`, which is made a replica if it is none.
-    fn connect<T>(
+    pub(super) fn connect<T>(
         &mut self,
         disk: &mut dyn Device,
         tap: &mut Tap<'_>,
@@ -321,6 +329,15 @@ pub(super) fn records(image: &DiskImage) -> Vec<Snapshot> {
 pub(super) fn state(image: &DiskImage) -> Result<Option<State>, Error> {
     let mut device = Source::new(image.clone(), Vec::new());
     Ok(Replica::open(&mut device)?.map(|it| it.state().clone()))
+}
+
+/// The incidents of a volume.
+pub(super) fn incidents(image: &DiskImage) -> IncidentList {
+    let mut state = HealthState::default();
+    for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
+        state.keep_if_newer(image.block(blkno.0), &volume(image).unwrap().volume(), blkno);
+    }
+    state.stored.incidents
 }
 
 /// The admin block of a volume.

@@ -4,13 +4,15 @@
 //! can be cloned, and an update repeated from any point.
 
 use super::super::repair::disk::{contents_of, root, runs_of, spoiled};
+use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::btree::Node;
+use outrider_core::format::incident::IncidentList;
 use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotName};
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_direct::Device;
-use outrider_direct::replica::{Listing, Replica, Served, Server, SourceAdmin};
+use outrider_direct::replica::{Listing, Replica, Report, Served, Server, SourceAdmin};
 use outrider_hal::IoError;
 use outrider_tests::check::image::amended;
 use outrider_tests::sim::cluster::volume::volume;
@@ -31,6 +33,10 @@ pub(super) struct Source {
     /// The snapshot of the last update that the replica has confirmed.
     pub(super) confirmed: Option<Era>,
     pub(super) admin: SourceAdmin,
+    pub(super) incidents: IncidentList,
+    /// The bad data that replicas have had it list.
+    pub(super) recorded: Vec<BadRange>,
+    pub(super) report: Option<Report>,
 }
 
 impl Source {
@@ -43,6 +49,9 @@ impl Source {
             expiring: None,
             confirmed: None,
             admin: SourceAdmin::default(),
+            incidents: IncidentList::default(),
+            recorded: Vec::new(),
+            report: None,
         }
     }
 
@@ -69,6 +78,23 @@ impl Served for Source {
             Some(_) => Ok(self.admin.clone()),
             None => Ok(Replica::open(self).unwrap().unwrap().state().admin()),
         }
+    }
+
+    fn incidents(&mut self) -> Result<IncidentList, String> {
+        match volume(&self.image) {
+            Some(_) => Ok(self.incidents),
+            None => Ok(*Replica::open(self).unwrap().unwrap().state().losses()),
+        }
+    }
+
+    fn record_bad_data(&mut self, ranges: &[BadRange]) -> Result<(), String> {
+        self.recorded.extend(ranges);
+        Ok(())
+    }
+
+    fn note_report(&mut self, report: &Report) -> Result<(), String> {
+        self.report = Some(report.clone());
+        Ok(())
     }
 
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {
