@@ -30,7 +30,7 @@ fn sign_is_honoured_or_refused() {
         sh(dir, &format!("truncate -s 256M {}", volume.device().display()));
         assert!(sh(dir, "$O resize at +128M").contains("from 64 MiB to 192 MiB"));
         let line = server.expect_line("49152 blocks");
-        assert!(line.contains("acls,journals,") && line.ends_with("slots 0"), "{line}");
+        assert!(line.contains("features redundancy,") && line.ends_with("slots 0"), "{line}");
         assert_fails(dir, "$O resize at +128M", "beyond the end");
         assert!(sh(dir, "$O mkfs -s +64M new; $O mkfs -f -s +64M new").contains("of 128 MiB"));
         for words in [
