@@ -14,7 +14,7 @@ from hosts import MOUNT, Cluster, Result, Stopwatch, each
 from image import INSIDE
 from incidents import BUILD, POSTGRES, Incident, Workload, report, require
 
-MANUAL = Path(__file__).parents[2] / "docs/services/file-servers.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs/services/file-servers.md"
 # The address that moves with a file server.
 FLOATING = "10.77.0.100"
 SERVE_NFS = f"systemctl start nfs-server; ip address add {FLOATING}/24 dev eth0"

@@ -14,7 +14,7 @@ from guest import Guest, Job, until
 from hosts import MOUNT, Cluster, each
 from incidents import EITHER, Incident, mount_pid, require
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).resolve().parents[1]
 PAUSE_S = 5
 FSX_OPERATIONS = 4000
 # Reads and writes through mappings are among the default operations.

@@ -8,7 +8,7 @@ from guest import Guest, until
 from hosts import MOUNT, Cluster, each
 from incidents import Incident, Workload, require
 
-PAGE = Path(__file__).parents[2] / "docs/deploy/encryption.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/deploy/encryption.md"
 KEY = "/etc/cryptsetup-keys.d/data.key"
 DISK = "/dev/vdb"
 NAME, CONTENT = "name-of-a-secret-file", "content of a secret file"

@@ -19,7 +19,7 @@ from statistics import median
 from hosts import OUTRIDER, Cluster, run
 from snapshots import MKFS, SHRINK, create, populate
 
-PAGE = Path(__file__).parents[2] / "docs/protect/snapshots.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/protect/snapshots.md"
 NAMES = ("a", "b", "c", "#d", "e\n f", "\udcff")
 
 

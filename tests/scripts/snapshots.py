@@ -173,7 +173,7 @@ def restic() -> None:
 
 def nights() -> None:
     """Of 100 files two change: one before the first backup runs, with its old size and mtime."""
-    page = (Path(__file__).parents[2] / "docs/protect/backup.md").read_text()
+    page = (Path(__file__).resolve().parents[2] / "docs/protect/backup.md").read_text()
     blocks = page.split("## Incremental backup")[1].split("```")
     (tar, borg, backup), rewind = blocks[1].strip().splitlines(), blocks[3].strip()
     with Cluster(1, 2, 256, MKFS) as cluster:
