@@ -120,7 +120,9 @@ fn root_sees_privacy_in_the_mode_while_users_read_public_snapshots() {
     const ROUNDS: usize = 300;
     let Some(site) = site() else { return };
     site.sh("chmod 751 one; $O snapshot create one open --public");
-    assert_eq!(site.sh("stat -c %a two/.snapshots"), "555\n");
+    // A service would keep a wider mode when the first private snapshot appears.
+    assert_eq!(site.sh("stat -c %a two/.snapshots"), "700\n");
+    assert_eq!(site.sh(&format!("{USER} stat -c %a two/.snapshots")), "555\n");
     site.sh("$O snapshot create one own");
     assert_eq!(site.sh("stat -c %a two/.snapshots two/.snapshots/own"), "700\n751\n");
 

@@ -10,7 +10,7 @@ fn only_its_end_a_release_or_force_ends_a_hold() {
     let Some(site) = site() else { return };
     site.sh("for name in auto-2020-01-01-00 auto-2020-01-01-01 s t; do
             $O snapshot create one $name; done
-        $O snapshot hold one auto-2020-01-01-00 2>&1 | grep 'enabled the feature'
+        $O snapshot hold one auto-2020-01-01-00 2>&1 | grep 'until it is released'
         $O snapshot hold two@s --for 30d; $O snapshot hold volume s --for 1s 2>&1 | grep 'stays on'
         $O snapshot hold one t --for 1s; $O snapshot list one | grep '^s .*on hold until'");
     let list = || compare(&["snapshot", "list"], &site.path("one"), &[])["snapshots"].take();
