@@ -11,6 +11,7 @@
 //! * A failed operation changes nothing.
 //! * An inode exists as long as one of `nlink`, `lookups` and `opens` is nonzero.
 
+use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
     Attr, EntryWriter, FallocateMode, Handle, ListEntry, NameBuf, NewMode, NewNode, Op, OpError,
     OpenAccess, OpenHow, RenameMode, Reply, SetAttr, SetTime, Statfs, TARGET_BYTES_MAX,
@@ -991,6 +992,10 @@ impl Model {
         match asked.op {
             Op::Getxattr { ino, name } => {
                 let node = self.node(*ino)?;
+                // No file has an ACL. The kernel asks for it before it checks a permission.
+                if AclKind::of(name.name()).is_some() {
+                    return Err(OpError::NoData);
+                }
                 check_xattr(node, user, name, READ)?;
                 let value = node.xattrs.get(name.bytes()).ok_or(OpError::NoData)?;
                 sized_reply(value.clone(), asked.reply_capacity)

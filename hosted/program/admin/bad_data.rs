@@ -5,7 +5,8 @@
 //!
 //! * An entry is removed only as it was read before its file was verified. So no report that
 //!   arrives meanwhile is lost.
-//! * The [heirs] of an entry are recorded before it is removed, unless the operator accepts them.
+//! * The [heirs](Heir) of an entry are recorded before it is removed, unless the operator accepts
+//!   them.
 
 use super::bad_blocks::{send_report, with_leader};
 use super::checksums::{Files, Found};

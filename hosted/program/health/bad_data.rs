@@ -1,7 +1,7 @@
 //! The files with corrupt or unreadable data, from the volume's list.
 //!
 //! Deletions and writes do not change the list, so it has entries whose files have lost the bad
-//! blocks. A report shows the [heirs] of such an entry in its place.
+//! blocks. A report shows the [heirs](Heir) of such an entry in its place.
 //!
 //! # Invariants
 //!

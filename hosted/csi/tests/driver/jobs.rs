@@ -166,6 +166,8 @@ fn full_volume_ends_a_walk_that_holds_space_and_delays_a_restore() {
         let source = node.controller.create("a").unwrap();
         write(node, "a", "touch $(seq 900)");
         let id = node.controller.snapshot("s", &source).unwrap().snapshot_id;
+        // The space of that job's temporary snapshot must not return after the volume is filled.
+        until("no snapshot", || (!node.sh("$O snapshot list mnt").contains("csi-")).then_some(()));
         node.sh("head -c 30M /dev/zero >mnt/held");
         // Without the list, the controller deletes no temporary snapshot before the walk fails.
         node.sh("echo '[ $2 != list ] || exit 1' >hook");

@@ -1,6 +1,6 @@
 //! The search of a whole device for a volume's spare super block, for `repair` and `salvage`.
 //!
-//! It is needed if the device has been enlarged, and the blocks that lead to the [`spare`] are
+//! It is needed if the device has been enlarged, and the blocks that lead to the spare are
 //! lost. Only blocks that hold their own address count, which excludes images in files.
 //!
 //! # Invariants

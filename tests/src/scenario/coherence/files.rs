@@ -12,6 +12,7 @@ use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{NewMode, NewNode, Op, Reply, SetAttr};
 use outrider_core::format::Ino;
+use outrider_core::format::features::INCOMPAT_REQUIRED;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
 use outrider_hal::BLOCK_BYTES;
@@ -55,9 +56,11 @@ pub(super) struct Own {
 pub(super) struct Files(BTreeMap<&'static str, Own>);
 
 impl Files {
-    /// Makes the volume without faults. Returns the plan of a cluster on it, whose kernels cache.
+    /// Makes the volume without faults, with these features beside the required ones. Returns the
+    /// plan of a cluster on it, whose kernels cache.
     pub(super) fn make<'c>(seed: u64, servers: u16, features: u64) -> (Builder<'c>, Files) {
-        let cluster = Builder::new(seed).on(formatted_as(servers, BLOCKS, features)).mounts(1);
+        let device = formatted_as(servers, BLOCKS, INCOMPAT_REQUIRED | features);
+        let cluster = Builder::new(seed).on(device).mounts(1);
         let Cluster { world, volume, mounts, .. } = cluster.start().expect("nothing fails");
         let mount = MountHandle { world: Rc::new(RefCell::new(world)), host: mounts[0] };
         let make = |op: &Op| {

@@ -382,7 +382,7 @@ fn xattrs_symlinks_and_statfs_work() {
         Err(Errno::RANGE)
     );
     let acl = rustix::fs::getxattr(rig.path("f"), "system.posix_acl_access", &mut got);
-    assert_eq!(acl, Err(Errno::OPNOTSUPP));
+    assert_eq!(acl, Err(Errno::NODATA));
 
     // The kernel requests the birth time only from Linux 6.6 on.
     if rig.mount.maps_shared() {

@@ -545,7 +545,7 @@ fn read_image(image: &DiskImage, volume: &Super, start: bool) -> [u64; 4] {
     let read = Unverified::new(image.block(SUPER_BLKNO.0)).verify(SUPER_BLKNO, volume.blocks());
     let volume = read.as_ref().unwrap_or(volume);
     let found = !check(image, volume).is_empty() || read.is_err();
-    if !start || !volume.is_writable() {
+    if !start || !volume.is_writable() || volume.needs_conversion() {
         return [1, found.into(), 0, 0];
     }
     let refused = match files(image.clone(), volume, 9) {

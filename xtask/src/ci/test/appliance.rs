@@ -78,7 +78,8 @@ pub(super) fn serves_metrics(bench: &Bench<'_>) -> Result<(), String> {
     let (own, expected) = (get(port, "/metrics")?, fixture.run("metrics")?);
     require(&own, "} 268435456\n")?;
     let series = |page: &str| -> BTreeSet<String> {
-        let of_scraper = ["outrider_condition", "device_read_seconds", "unreachable_servers"];
+        let of_scraper =
+            ["outrider_condition", "goal_missed", "device_read_seconds", "unreachable_servers"];
         let lines = page.lines().filter(|line| !of_scraper.iter().any(|name| line.contains(name)));
         lines.filter_map(|line| line.split('}').next()).map(str::to_owned).collect()
     };
