@@ -185,7 +185,7 @@ mod timing;
 mod voter;
 mod watcher;
 
-pub(crate) use device_failures::DeviceFailures;
+pub use device_failures::DeviceFailures;
 pub use scan::SlotView;
 pub use servers::{choose_address, folded_voters, published_voters, slot_address};
 pub use timing::{DRIFT_PERCENT, Timing, TimingError};

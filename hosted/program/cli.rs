@@ -261,6 +261,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
     let failure_status = match &program.command {
         Command::Check(_) | Command::Scrub(_) | Command::Repair(_) => Some(OPERATIONAL_ERROR),
         Command::Status(options) if options.brief => Some(status::UNKNOWN),
+        Command::Policy(options) if options.only_shows() => Some(status::UNKNOWN),
         _ => None,
     };
     if let Some(device) = program.command.device() {

@@ -27,8 +27,9 @@ record! {
         deleted_s: U32,
         /// The end of the last scrub of the metadata, in seconds since 1970; 0 if unknown.
         metadata_scrubbed_s: U32,
-        /// Zero.
-        reserved: [u8; 4],
+        /// Since when a first complete scrub is awaited, in seconds since 1970: the end of the
+        /// first scrub of the metadata, or a promotion. 0 if unknown.
+        scrub_awaited_s: U32,
         /// The entries of the list of bad data, then zeroes.
         entries: [BadRangeRecord; ENTRIES_MAX],
         /// The schedule of the snapshots.
@@ -45,6 +46,8 @@ pub struct AdminState {
     pub scrubbed_ms: u64,
     /// The end of the last scrub of the metadata, in seconds since 1970; 0 if unknown.
     pub metadata_scrubbed_s: u32,
+    /// Since when a first complete scrub is awaited, in seconds since 1970; 0 if unknown.
+    pub scrub_awaited_s: u32,
     /// The time of the last deletion of a snapshot, in seconds since 1970.
     pub deleted_s: u32,
     /// The schedule of the snapshots.
@@ -70,6 +73,7 @@ impl SlotCopies for AdminState {
             self.version = version;
             self.scrubbed_ms = fields.scrubbed_ms.get();
             self.metadata_scrubbed_s = fields.metadata_scrubbed_s.get();
+            self.scrub_awaited_s = fields.scrub_awaited_s.get();
             self.deleted_s = fields.deleted_s.get();
             self.schedule = fields.schedule;
             self.ranges.load(&fields.entries[..ENTRIES_MAX.min(fields.count.get() as usize)]);
@@ -82,6 +86,7 @@ impl SlotCopies for AdminState {
         fields.term = self.version.term.into();
         fields.scrubbed_ms = self.scrubbed_ms.into();
         fields.metadata_scrubbed_s = self.metadata_scrubbed_s.into();
+        fields.scrub_awaited_s = self.scrub_awaited_s.into();
         fields.deleted_s = self.deleted_s.into();
         fields.schedule = self.schedule;
 

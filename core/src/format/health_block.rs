@@ -71,7 +71,8 @@ record! {
 
     /// What a replica has told its source. All zeros if it has told nothing.
     pub struct ReplicaReport [7] {
-        /// 1: its last update has failed; 2: a comparison has left differences.
+        /// 1: its last update has failed; 2: a comparison has left differences; 4: it stands for
+        /// the volume from which this one was promoted, and has not been updated since.
         flags: u8,
         /// The most days that the rules of its history have ever kept; 0 without a history.
         wanted_days: u8,
@@ -105,6 +106,8 @@ impl ReplicaReport {
     pub const FAILED: u8 = 1;
     /// In `flags`: a comparison with the source has left differences.
     pub const DIFFERS: u8 = 2;
+    /// In `flags`: it is the former source of a promoted volume, and no replica yet.
+    pub const OLD_SITE: u8 = 4;
 }
 
 /// Whether a replica can have this name: letters, digits, `-` and `_`.
@@ -155,12 +158,16 @@ impl StoredHealth {
     pub fn note_replica(&mut self, news: &KnownReplica) -> bool {
         let known = self.replicas.iter().position(|known| known.name == news.name);
         if news.progress == ReplicaProgress::Retired as u8 {
-            known.into_iter().for_each(|at| self.replicas[at].zero());
+            if let Some(at) = known {
+                self.replicas[at].zero();
+            }
             return true;
         }
 
         if news.progress == ReplicaProgress::Reported as u8 {
-            known.into_iter().for_each(|at| self.replicas[at].report = news.report);
+            if let Some(at) = known {
+                self.replicas[at].report = news.report;
+            }
             return true;
         }
 
@@ -174,7 +181,7 @@ impl StoredHealth {
         let unused = self.replicas.iter().position(|known| known.name().is_none());
         let Some(at) = known.or(unused) else { return false };
         let mut report = self.replicas[at].report;
-        report.flags &= !ReplicaReport::FAILED;
+        report.flags &= !(ReplicaReport::FAILED | ReplicaReport::OLD_SITE);
         self.replicas[at] = KnownReplica { report, ..*news };
         true
     }

@@ -20,7 +20,7 @@ const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The failures since the last success.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DeviceFailures {
+pub struct DeviceFailures {
     /// A failure from this time on is reported. `None` if there is no series.
     report_at: Option<Instant>,
     is_report_due: bool,
@@ -28,7 +28,7 @@ pub(crate) struct DeviceFailures {
 
 impl DeviceFailures {
     /// Begins or continues a series.
-    pub(crate) fn on_failure(&mut self, now: Instant, lease: Duration) {
+    pub fn on_failure(&mut self, now: Instant, lease: Duration) {
         mutant!(DeviceFailuresUnreported => return);
         let report_at = self.report_at.get_or_insert(now.plus(SETTLING_TIME.max(2 * lease)));
         if *report_at <= now {
@@ -38,12 +38,18 @@ impl DeviceFailures {
     }
 
     /// Ends the series, if there is one.
-    pub(crate) fn end(&mut self) {
+    pub fn end(&mut self) {
         self.report_at = None;
     }
 
+    /// The time from which a failure is reported, if there is a series.
+    #[must_use]
+    pub fn next_report(&self) -> Option<Instant> {
+        self.report_at
+    }
+
     /// Whether a report has become due since the last call.
-    pub(crate) fn poll_report(&mut self) -> bool {
+    pub fn poll_report(&mut self) -> bool {
         core::mem::take(&mut self.is_report_due)
     }
 }

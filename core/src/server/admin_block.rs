@@ -301,6 +301,9 @@ fn note_scrub(state: &mut AdminState, scrub: &ScrubRecord) -> bool {
     if scrub.has_metadata() {
         state.metadata_scrubbed_s = u32::try_from(finished_ms / 1000).unwrap_or(u32::MAX);
     }
+    if state.scrub_awaited_s == 0 {
+        state.scrub_awaited_s = state.metadata_scrubbed_s;
+    }
     if scrub.is_complete() {
         state.scrubbed_ms = finished_ms;
     }

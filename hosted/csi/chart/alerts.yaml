@@ -66,7 +66,7 @@ groups:
             Or: Check `outrider-snapshot@.timer`.
             Or: Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, run `outrider replica retire`.
             Or: Check the space and the options at the replica's site.
-            Or: Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the controller's log."
+            Or: Run `outrider scrub`, with `--data` on a volume that has checksums. Check `outrider-scrub.timer`, or under Kubernetes the controller's log."
       - alert: OutriderReplicaOutdated
         expr: time() - outrider_replica_state_timestamp_seconds > 26 * 3600
           or outrider_replica_state_timestamp_seconds - time() > 300

@@ -108,7 +108,7 @@ pub(crate) fn accept(volume: &Volume, seen: &[Incident]) -> Result<(), Failure> 
 
 /// Adds an incident.
 pub(crate) fn add(volume: &Volume, incident: &Incident) -> Result<(), Failure> {
-    let request = ClientRequest::ReportIncident(incident);
+    let request = report_request(incident);
     change(&volume.device, &volume.super_block, &[request]).map_err(|why| {
         Failure::new(format!("cannot add an incident to {}: {why}", volume.device.name()))
     })

@@ -15,8 +15,8 @@ use std::path::PathBuf;
 /// standby if it has several servers, a recent snapshot if it has a schedule, and a recent state
 /// and a whole history for each replica. The volume stores the limits that you set.
 ///
-/// Each action ends by printing the goals. show exits with 1 if one is missed, and with 2 if no
-/// leader responds.
+/// Each action ends by printing the goals. show exits with 1 if one is missed, with 2 if no leader
+/// responds, and with 3 if it cannot examine the volume.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -71,6 +71,11 @@ struct Place {
 }
 
 impl Options {
+    /// Whether the exit code tells the state of the goals.
+    pub(super) fn only_shows(&self) -> bool {
+        matches!(self.action, Action::Show(_))
+    }
+
     /// The argument that may name a device.
     pub(super) fn path(&mut self) -> &mut PathBuf {
         let (Action::Show(place) | Action::Set(Limits { place, .. })) = &mut self.action;
@@ -80,7 +85,8 @@ impl Options {
 
 pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
     match action {
-        Action::Show(place) => status::run_for_policy(&place.path, place.json),
+        Action::Show(place) => status::run_for_policy(&place.path, place.json)
+            .map_err(|failure| Failure { status: status::UNKNOWN, ..failure }),
         Action::Set(limits) => {
             set(limits)?;
             status::run_for_policy(&limits.place.path, limits.place.json).map(|_| 0)
@@ -101,7 +107,9 @@ fn set(limits: &Limits) -> Result<(), Failure> {
     let mut volume = Snapshots { served: Served::open(&limits.place.path)?, mounted: None };
     let stored = store(&mut volume, |schedule| {
         for (goal, setting) in changes {
-            setting.into_iter().for_each(|setting| goal.set(&mut schedule.0, setting));
+            if let Some(setting) = setting {
+                goal.set(&mut schedule.0, setting);
+            }
         }
     });
     stored.map(drop)

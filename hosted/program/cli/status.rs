@@ -22,7 +22,7 @@ use crate::health::names::{Names, plain};
 use crate::health::observations::Observations;
 use crate::health::retained::Retained;
 use crate::health::servers::{listening_hint, why_no_leader};
-use crate::health::verdict::{Finding, evaluate};
+use crate::health::verdict::{Finding, State, evaluate};
 use crate::health::wait_paths::WaitPaths;
 use crate::health::{bad_blocks, incidents, policy, replicas, silence, trouble};
 use crate::output::{self, CLEAR};
@@ -46,6 +46,8 @@ use std::time::Duration;
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
+/// Exit code of `--brief` for a volume that is down.
+const DOWN: u8 = State::Down as u8;
 /// Exit code of `--brief` when there is no verdict. Monitoring systems know it as UNKNOWN.
 pub(super) const UNKNOWN: u8 = 3;
 /// Refresh interval of `--watch`.
@@ -87,7 +89,7 @@ pub(crate) struct Options {
     #[arg(long)]
     watch: bool,
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
-    /// Default: each volume that is mounted on this host, with the highest exit code.
+    /// Default: each volume that is mounted on this host, with the exit code of the worst.
     pub(super) path: Option<PathBuf>,
     /// Report only the goals of the policy.
     #[arg(skip)]
@@ -138,7 +140,9 @@ fn report_briefly(options: &Options, mut before: &str) -> Result<u8, Failure> {
     let status = |target| {
         examine(target).inspect_err(|failure| log::command_error(&failure.what)).unwrap_or(UNKNOWN)
     };
-    Ok(monitored::all().map_err(unknown)?.into_iter().map(status).max().unwrap_or(UNKNOWN))
+    let all = monitored::all().map_err(unknown)?.into_iter().map(status);
+    // A volume that cannot be examined must not hide one that is down.
+    Ok(all.max_by_key(|status| (*status == DOWN, *status)).unwrap_or(UNKNOWN))
 }
 
 fn report_volume(options: &Options, target: Target, before: &str) -> Result<Report, Failure> {

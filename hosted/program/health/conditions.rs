@@ -453,8 +453,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         name: "scrub-overdue",
         severity: Severity::Degraded,
         summary: "The last scrub is older than the policy allows, or is dated in the future.",
-        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the \
-                 controller's log.",
+        remedy: "Run `outrider scrub`, with `--data` on a volume that has checksums. Check \
+                 `outrider-scrub.timer`, or under Kubernetes the controller's log.",
         alert: GOAL_MISSED,
         check: WithLeader(|seen, leader| Goal::ScrubAge.cases(seen, leader)),
     },

@@ -45,6 +45,11 @@ impl Progress<'_> {
         incident.filter(|_| self.has_failed()).map(incidents::message)
     }
 
+    /// Whether it is the volume from which this one was promoted, and no replica yet.
+    pub(super) fn is_old_site(&self) -> bool {
+        self.report.flags & ReplicaReport::OLD_SITE != 0
+    }
+
     fn has_failed(&self) -> bool {
         self.report.flags & ReplicaReport::FAILED != 0
     }

@@ -311,12 +311,15 @@ fn volume_that_has_grown_moves_without_loss() {
         ),
     );
     assert_fails(dir, "$O replica sync replica -- $O replica serve volume", "if it was promoted");
+    assert_eq!(sh(dir, "$O policy show volume || echo $?"), "3\n");
     with_mounted(
         dir,
         "quorum_slot_nr=0 replica",
         "grep last view/last; cmp good view/project/b; ! cp good view/project/c
         touch view/new; [ $(stat -c %i view/new) -lt 1000000 ]
-        $O replica sync volume --rebase -- $O replica serve view; echo unsent >view/new",
+        $O policy show view | grep '^missed: .* stands for the old site'
+        $O replica sync volume --rebase -- $O replica serve view
+        $O policy show view | grep '^replica-age .* met '; echo unsent >view/new",
     );
     let refusal = sh(dir, "! $O replica demote replica 2>&1");
     assert!(refusal.contains("/new: changed") && refusal.contains("then add -f"), "{refusal}");

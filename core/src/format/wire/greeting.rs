@@ -133,7 +133,7 @@ record! {
 }
 
 /// In [`Hello::features`]: the parts of the protocol that every peer must know. Each was a feature
-/// of its own, and no bit is used again. Releases before 0.6 lack some.
+/// of its own, and no bit is used again. A peer that lacks one is too old.
 pub const FEATURES_REQUIRED: u64 = 0x1ffa_4cdf;
 /// In [`Hello::features`]: the server's tables of file locks have room for 16 mounts, or all that
 /// the volume allows, at their large limits. A server with small tables does not offer it.

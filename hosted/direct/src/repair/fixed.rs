@@ -17,8 +17,8 @@ use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{self, HEAD_BLKNOS};
-use outrider_core::format::health_block::HealthState;
-use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
+use outrider_core::format::health_block::{HealthState, StoredHealth};
+use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_core::format::layout::{
     EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO, FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO,
     RING_BLOCKS, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, root_blkno, spare_blkno,
@@ -229,10 +229,10 @@ impl Fixed {
         volume: &Super,
         round: u64,
         admin: &AdminState,
-        losses: IncidentList,
+        stored: &StoredHealth,
     ) -> Fixed {
         let mut health = HealthState::default();
-        health.stored.incidents = losses;
+        health.stored = *stored;
 
         let state = STATE_BLKNOS[0]..STATE_BLKNOS[1].plus(STATE_BLOCKS);
         mutant!(PromotionErasesStateEarly => let state = SUPER_BLKNO..SUPER_BLKNO);
@@ -446,7 +446,9 @@ impl Fixed {
 
         let mut health = self.health.clone();
         health.stored.forget_repaired();
-        corrupt_snapshots.inspect(|incident| health.stored.incidents.add(incident));
+        if let Some(incident) = &corrupt_snapshots {
+            health.stored.incidents.add(incident);
+        }
         if self.is_replica || health.stored != self.health.stored {
             health.version_mut().advance(Term::NONE);
             for blkno in HealthState::copies(Slot::ALL[0]) {

@@ -130,7 +130,7 @@ impl Request<'_> {
                 state.snapshots.drop_corrupt(cx);
             }
             let round = replica.counters.round.get();
-            let fixed = Fixed::of_replica(&cx.volume, round, &replica.admin, replica.losses);
+            let fixed = Fixed::of_replica(&cx.volume, round, &replica.admin, &replica.health);
             return self.rebuild(cx, overlay, &fixed, state, None)?.ok_or(Error::NoManifest);
         }
         let fixed = Fixed::read(cx);

@@ -33,7 +33,7 @@ use outrider_core::format::BlockNo;
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::incident::IncidentList;
+use outrider_core::format::health_block::StoredHealth;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::replica::CountersRecord;
 use outrider_core::format::root::Root;
@@ -114,8 +114,8 @@ pub(crate) struct ReplicaState {
     pub(crate) is_final: bool,
     /// The admin block of the volume.
     pub(crate) admin: AdminState,
-    /// Its incidents.
-    pub(crate) losses: IncidentList,
+    /// The contents of its health block.
+    pub(crate) health: StoredHealth,
     /// The snapshot that has the live files, once the state is loaded.
     pub(crate) live: Cell<Option<Snapshot>>,
 }

@@ -68,10 +68,13 @@ impl Replica<'_> {
                 for (blkno, bad) in left.range(range(mapped.blocks)) {
                     let is_same = bad.birth == mapped.birth;
                     mutant!(CloneCorrectedBlindly => let is_same = true);
-                    if is_same && bad.right.is_none() {
+                    if !is_same {
+                        continue;
+                    }
+                    if bad.right.is_none() {
                         self.state.annex.add(&mapped.within(&(*blkno..blkno + 1)), Fault::Doubtful);
                     }
-                    same.extend(is_same.then_some((*blkno, *bad)));
+                    same.insert(*blkno, *bad);
                 }
             }
 

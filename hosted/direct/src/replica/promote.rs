@@ -26,6 +26,9 @@ use crate::repair::publish::Undo;
 use crate::repair::report::Report;
 use crate::repair::state::ReplicaState;
 use outrider_core::format::admin_block::AdminState;
+use outrider_core::format::health_block::{
+    HealthState, KnownReplica, ReplicaProgress, ReplicaReport,
+};
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::Changes;
 use outrider_core::mutant;
@@ -55,7 +58,7 @@ fn read(
     let replica = Replica::open(device)?.ok_or(Error::NoState)?;
     let items = replica.items();
     let Replica { volume, state, .. } = replica;
-    state.base().ok_or(Error::NoState)?;
+    let base = state.base().ok_or(Error::NoState)?;
 
     let Promotion { voters, uuid, label, keep } = *promotion;
     // The reservations were those of the source's device.
@@ -76,13 +79,24 @@ fn read(
 
     let mut admin = AdminState::default();
     SourceAdmin { schedule: admin.schedule, bad_data: admin.ranges } = state.admin();
+    admin.scrub_awaited_s = options.now.sec.try_into().unwrap_or(0);
+
+    // The base keeps its name, so the old site would pass for a replica that has this state.
+    let mut health = HealthState::default().stored;
+    health.incidents = *state.losses();
+    if let Some(name) = base.spec.replica() {
+        let old_site = &mut health.replicas[0];
+        *old_site = KnownReplica::new(name, ReplicaProgress::Begun, options.now.sec);
+        old_site.report.flags = ReplicaReport::OLD_SITE;
+    }
+
     Ok(ReplicaState {
         volume: volume.map_err(|_| crate::Error::NoNumbers)?,
         snapshots: held.chain(newest).copied().collect(),
         counters: state.record.counters,
         is_final,
         admin,
-        losses: *state.losses(),
+        health,
         live: Cell::new(None),
     })
 }

@@ -70,7 +70,11 @@ pub(crate) fn open(request: &Request, target: &Target) -> Result<Option<Files>, 
 }
 
 /// The warning for a mount that does not show all snapshots.
-fn omitted_snapshots(files: &Files) -> Result<Option<String>, Failure> {
+fn omitted_snapshots(device: &Path, files: &Files) -> Result<Option<String>, Failure> {
+    if shows_all_snapshots(device, files) {
+        return Ok(None);
+    }
+
     let (at, name) = (files.volume.path(), plain(files.volume.path().display()));
     if snapshot_files::are_hidden(&files.volume) {
         return Ok(Some(format!(
@@ -98,13 +102,14 @@ pub(crate) fn scrub(
     let mut numbers = stored.split(' ').map_while(|word| word.parse::<u64>().ok());
     let (last_ms, position, began_ms) = (numbers.next(), numbers.next(), clock_ms());
     let last_ms = last_ms.filter(|ms| position.is_none() || began_ms.abs_diff(*ms) < RUNNING_MS);
-    if request.skips(&name, || last_ms.filter(|ms| !is_due_again(device, *ms)))? {
+
+    // Only a mount that can complete a scrub repeats one that has not counted.
+    let omission = omitted_snapshots(device, files)?;
+    let is_repeated = |ms: &u64| omission.is_none() && is_due_again(device, *ms);
+    if request.skips(&name, || last_ms.filter(|ms| !is_repeated(ms)))? {
         return Ok((CLEAN, Value::Null));
     }
-    let omission = omitted_snapshots(files)?;
-    if let Some(warning) = &omission
-        && DeviceReader::open_with_retries(device)?.volume()?.has_snapshots()
-    {
+    if let Some(warning) = &omission {
         log::warn(warning);
     }
     let mut records = request.min_age.is_some();
@@ -157,9 +162,8 @@ pub(crate) fn scrub(
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
 
-    let has_all_files = request.from.unwrap_or(0) == 0
-        && !pass.has_failures()
-        && (omission.is_none() || has_no_snapshots(device));
+    let has_all_files =
+        request.from.unwrap_or(0) == 0 && !pass.has_failures() && omission.is_none();
     if has_metadata && has_all_files && are_findings_stored {
         report_data(device).unwrap_or_else(|failure| warn(&failure));
     }
@@ -175,8 +179,12 @@ fn is_due_again(device: &Path, began_ms: u64) -> bool {
         && stored.is_ok_and(|stored| stored.scrubbed_ms.saturating_add(RETRY_MS) < began_ms)
 }
 
-fn has_no_snapshots(device: &Path) -> bool {
-    Volume::open(device).and_then(|volume| ready(&volume)).is_ok_and(|all| all.is_empty())
+/// Whether the mount is known to show each snapshot of the volume, whatever its options.
+fn shows_all_snapshots(device: &Path, files: &Files) -> bool {
+    let all = Volume::open(device).and_then(|volume| ready(&volume));
+    let (Ok(all), Ok(tops)) = (all, snapshot_files::tops(&files.volume)) else { return false };
+    all.iter()
+        .all(|snapshot| tops.iter().any(|(_, path)| path.ends_with(snapshot.spec.name.as_str())))
 }
 
 /// The end of the last scrub of the metadata, unless that may belong to this run.

@@ -4,8 +4,8 @@
 //!
 //! * A scrub is not recorded if the leader refutes one of its losses. Otherwise a failing path on
 //!   one host would mark a healthy volume for repair.
-//! * On a volume with checksums, only the end of the file data completes a scrub. A leader of 0.6
-//!   knows no parts, and counts the metadata alone.
+//! * On a volume with checksums, only the end of the file data completes a scrub, if the leader has
+//!   [`FEATURE_SCRUB_PARTS`].
 
 use crate::admin::bad_blocks::{BadBlockList, send_report, with_leader};
 use crate::admin::connection::AdminConnection;
@@ -144,8 +144,13 @@ mod tests {
 
     #[test]
     fn only_a_loss_that_the_leader_does_not_confirm_is_refuted() {
-        let (blkno, kind, cause) = (BlockNo(300), Magic::RunItems, Cause::Unreadable);
-        let lost = BadBlock { blkno, kind, seq: 1, cause, is_recovered: false };
+        let lost = BadBlock {
+            blkno: BlockNo(300),
+            kind: Magic::RunItems,
+            seq: 1,
+            cause: Cause::Unreadable,
+            is_recovered: false,
+        };
         for verdict in [Verdict::Lost, Verdict::Recoverable, Verdict::Valid, Verdict::Unused] {
             assert_eq!(verdict.refutes(&lost), verdict != Verdict::Lost);
             assert!(!verdict.refutes(&BadBlock { is_recovered: true, ..lost }));

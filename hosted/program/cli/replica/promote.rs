@@ -42,9 +42,9 @@ use uuid::{Builder, Uuid};
 /// /var/tmp. It may be interrupted at any time, and run again. Afterwards start the servers.
 ///
 /// The volume has the source's UUID, label, inode numbers, snapshots, their schedule and the
-/// policy. It lists the replica's bad data, and the losses that the source has listed. It has
-/// a new cluster key, and reservations are off. Unless the last
-/// update ended a move, new inodes get numbers above 2^32, so that none is used twice.
+/// policy. It lists the replica's bad data, and the losses that the source has listed. It has a
+/// new cluster key, and reservations are off. Unless the last update ended a move, new inodes get
+/// numbers above 2^32, so that none is used twice.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -10,7 +10,7 @@ use super::{Config, Node, Outcome};
 use crate::daemon::fence::FenceQueue;
 use crate::daemon::watchdog::{Report, Watchdog};
 use outrider_core::format::wire::message::ClientInfo;
-use outrider_core::quorum::Role;
+use outrider_core::quorum::{DeviceFailures, Role};
 use outrider_core::server::Fence;
 use outrider_hal::Instant;
 use outrider_hosted::platform::node::{Next, Owner};
@@ -29,11 +29,6 @@ use std::time::Duration;
 /// The interval at which the server gets this host's clock, which may be set.
 const HOST_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A former leader that has not completed its I/O after this time has lost its device.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// The interval at which it says so again.
-const DRAIN_REPORT_INTERVAL: Duration = Duration::from_mins(1);
-
 pub(super) struct ServerDriver {
     log: EventLog,
     host_due: Instant,
@@ -48,10 +43,8 @@ pub(super) struct ServerDriver {
     role: Role,
     /// `role` has changed since the last `deliver`.
     role_changed: bool,
-    /// While the server steps down, the time of the next report that it cannot.
-    drain_report_at: Option<Instant>,
-    /// That report is due.
-    is_drain_stuck: bool,
+    /// The time for which the server has been stepping down counts as a series of failures.
+    drain: DeviceFailures,
     /// An embedded server does not notify the service manager, whose service is the mount.
     embedded: bool,
     outcome: Option<Outcome>,
@@ -85,8 +78,7 @@ impl ServerDriver {
             is_in_quorum: false,
             role: Role::Starting,
             role_changed: false,
-            drain_report_at: None,
-            is_drain_stuck: false,
+            drain: DeviceFailures::default(),
             embedded: config.embedded,
             outcome: None,
             outcome_sender: Some(sender),
@@ -101,15 +93,11 @@ impl ServerDriver {
     /// Notices a leader that cannot step down, because its last writes or their flush do not
     /// succeed. It uses no quorum block meanwhile, so the core sees no failure.
     fn check_drain(&mut self, now: Instant) {
-        if !matches!(self.role, Role::Draining(_)) {
-            self.drain_report_at = None;
-            return;
-        }
-
-        let report_at = self.drain_report_at.get_or_insert(now.plus(DRAIN_MAX));
-        if *report_at <= now {
-            *report_at = now.plus(DRAIN_REPORT_INTERVAL);
-            self.is_drain_stuck = true;
+        if matches!(self.role, Role::Draining(_)) {
+            // Its lease has ended already.
+            self.drain.on_failure(now, Duration::ZERO);
+        } else {
+            self.drain.end();
         }
     }
 }
@@ -159,7 +147,7 @@ impl Owner<Node> for ServerDriver {
         if server.is_over() {
             return Next::End;
         }
-        self.drain_report_at.map_or(Next::Sleep, Next::SleepUntil)
+        self.drain.next_report().map_or(Next::Sleep, Next::SleepUntil)
     }
 
     fn deliver(&mut self) {
@@ -171,7 +159,7 @@ impl Owner<Node> for ServerDriver {
             self.log.push(Level::Info, role.clone());
         }
         self.log.flush();
-        if std::mem::take(&mut self.is_drain_stuck) {
+        if self.drain.poll_report() {
             let message = "a former leader cannot complete its I/O; check its host's path";
             fault::report(IncidentKind::FailedIo, &[], message);
         }

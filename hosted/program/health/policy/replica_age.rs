@@ -23,7 +23,11 @@ pub(super) fn judge(seen: &Observations<'_>, setting: Setting) -> Judgement {
     let mut judgement = Judgement::new(limit, found);
     let Some(limit) = limit else { return judgement };
 
-    judgement.misses.extend(all.iter().filter_map(|replica| miss(seen, replica, limit)));
+    // A first update gets its time, unless the operator wants a replica and none has a state.
+    let lacks_state = setting != Setting::Default && !all.iter().any(|replica| replica.has_state);
+    judgement
+        .misses
+        .extend(all.iter().filter_map(|replica| miss(seen, replica, limit, lacks_state)));
     if all.is_empty() {
         judgement.misses.push(format!(
             "the volume has no replica, and the policy wants one; create it with `outrider replica \
@@ -34,7 +38,12 @@ pub(super) fn judge(seen: &Observations<'_>, setting: Setting) -> Judgement {
     judgement
 }
 
-fn miss(seen: &Observations<'_>, replica: &Progress<'_>, limit: u32) -> Option<String> {
+fn miss(
+    seen: &Observations<'_>,
+    replica: &Progress<'_>,
+    limit: u32,
+    lacks_state: bool,
+) -> Option<String> {
     let name = replica.name;
     let state = match replica.age(seen) {
         Age::Future(lead) => {
@@ -44,17 +53,25 @@ fn miss(seen: &Observations<'_>, replica: &Progress<'_>, limit: u32) -> Option<S
                 duration(lead)
             ));
         }
-        Age::Past(age) if age.as_secs() < limit.into() => return None,
+        Age::Past(age) if age.as_secs() < limit.into() && !lacks_state => return None,
         Age::Past(age) if replica.has_state => format!("is {} behind", duration(age)),
         Age::Past(age) => format!("has finished no update in {}", duration(age)),
     };
+
+    let retire = command!("outrider replica retire {} {}", seen.device, Name(name));
+    if replica.is_old_site() {
+        return Some(format!(
+            "since the promotion, the replica {name:?} stands for the old site, which has no \
+             current state; run `outrider replica demote` and `outrider replica sync --rebase` \
+             there. Only if that site will never return, run `{retire}`"
+        ));
+    }
 
     let error = replica.last_error(seen).map(|error| format!("; its last error: \"{error}\""));
     Some(format!(
         "the replica {name:?} {state}, and the policy allows {}{}; check outrider-replica@.timer \
          and `outrider replica status` on its host, or if it is retired, run `{retire}`",
         Goal::ReplicaAge.show(limit),
-        error.unwrap_or_default(),
-        retire = command!("outrider replica retire {} {}", seen.device, Name(name))
+        error.unwrap_or_default()
     ))
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 /// The package scrubs once a month. This allows for its random delay and its duration.
 const DEFAULT_S: u32 = 45 * DAY_S;
 
-/// If the volume has stored no scrub, the default counts only the leader's term, because the volume
-/// may be new.
+/// A volume without a complete scrub may be new. The default then counts from the time that it has
+/// stored for that, or else only the leader's term.
 pub(super) fn judge(seen: &Observations<'_>, leader: &LeaderStatus, setting: Setting) -> Judgement {
     let stored_ms = seen.stored.scrubbed_ms;
     let last_ms = leader.bad_blocks.scrubbed_ms().unwrap_or(0).max(stored_ms);
@@ -30,7 +30,12 @@ pub(super) fn judge(seen: &Observations<'_>, leader: &LeaderStatus, setting: Set
     let scrub = scrub_command(seen);
     let age = match age {
         Age::Past(age) if stored_ms == 0 && setting == Setting::Default => {
-            age.min(Duration::from_millis(leader.status.leading_ms))
+            let awaited = match seen.stored.scrub_awaited_s {
+                0 => None,
+                since_s => Age::of_ms(u64::from(since_s) * 1000, seen.clock_ms).past(),
+            };
+            let term = Duration::from_millis(leader.status.leading_ms);
+            age.min(term.max(awaited.unwrap_or_default()))
         }
         Age::Past(age) => age,
         Age::Future(lead) => {

@@ -39,20 +39,28 @@ pub(super) fn judge(seen: &Observations<'_>, leader: &LeaderStatus, setting: Set
     let mut judgement = Judgement::new(limit, found);
     let Some(limit) = limit else { return judgement };
 
+    // A new schedule gets its time, but is no snapshot for a limit that the operator has set.
     let set_s = Some(schedule.0.since_s.get()).filter(|since_s| age_of(*since_s).is_some());
-    let last_s = newest_s.max(set_s.filter(|_| schedule.is_set()));
+    let last_s = newest_s.max(set_s.filter(|_| is_default));
     let is_recent = last_s.and_then(age_of).is_some_and(|age| age.as_secs() < limit.into());
     if is_recent || is_default && leader.status.leading_ms < START_MS {
         return judgement;
     }
 
     let allowed = Goal::SnapshotAge.show(limit);
-    judgement.misses.push(if schedule.is_set() {
+    judgement.misses.push(if is_default {
         format!(
             "the schedule has created no snapshot since {}, and the policy allows {allowed}; check \
              outrider-snapshot@.timer, or end the schedule with `{off}`",
             last_s.map_or("it was set, by a clock that was ahead".to_owned(), show_time),
             off = command!("outrider snapshot auto --off {}", seen.device)
+        )
+    } else if schedule.is_set() && limit < period_s {
+        format!(
+            "the volume has no snapshot from the last {allowed}, which the policy wants, and its \
+             schedule makes one only every {}; make more of your own, or run `{reset}`",
+            Goal::SnapshotAge.show(period_s),
+            reset = command!("outrider policy set {} --snapshot-age default", seen.device)
         )
     } else {
         format!(

@@ -8,7 +8,7 @@ use crate::health::observations::Observations;
 use crate::health::verdict::tests::{NOON, answer, observe, scrubbed, voter};
 use crate::health::verdict::{State, evaluate};
 use crate::volume::servers::SlotState::{Down, New, Running, Stopped};
-use outrider_core::format::health_block::{KnownReplica, ReplicaProgress};
+use outrider_core::format::health_block::{KnownReplica, ReplicaProgress, ReplicaReport};
 use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_direct::replica::{HistorySpan, Report};
 
@@ -113,6 +113,45 @@ fn only_a_snapshot_for_users_from_the_past_meets_the_goal() {
         set(&mut seen, Goal::SnapshotAge, "1h");
         assert_eq!(conditions(&seen).is_empty(), is_met, "{replica:?} of {age_s} s");
     }
+}
+
+#[test]
+fn schedule_meets_no_limit_that_is_set_until_it_has_made_a_snapshot() {
+    let answer = answer();
+    let mut seen = observe(Ok(&answer));
+    seen.stored.schedule.hourly = 24;
+    seen.stored.schedule.since_s = NOW_S.into();
+    assert!(conditions(&seen).is_empty());
+
+    for (limit, remedy) in [("2h", "snapshot auto /dev/sdb`"), ("30m", "only every 1 h")] {
+        set(&mut seen, Goal::SnapshotAge, limit);
+        assert!(evaluate(&seen).reasons[0].contains(remedy), "{:?}", evaluate(&seen).reasons);
+    }
+}
+
+#[test]
+fn first_scrub_is_awaited_across_leaders() {
+    let answer = scrubbed(0, 0);
+    let mut seen = observe(Ok(&answer));
+    for (days, expected) in [(44, &[][..]), (45, &["scrub-overdue"])] {
+        seen.stored.scrub_awaited_s = (NOW_S - days * 86_400) as u32;
+        assert_eq!(conditions(&seen), expected);
+    }
+}
+
+#[test]
+fn old_site_is_no_replica_until_it_has_been_updated() {
+    let mut answer = answer();
+    answer.snapshots = Ok(vec![snapshot(1, Some("main"), NOW_S)]);
+    let mut seen = observe(Ok(&answer));
+    seen.health.note_replica(&KnownReplica::new("main", ReplicaProgress::Begun, NOW_S));
+    seen.health.replicas[0].report.flags = ReplicaReport::OLD_SITE;
+    assert!(conditions(&seen).is_empty());
+
+    set(&mut seen, Goal::ReplicaAge, "1h");
+    assert!(evaluate(&seen).reasons[0].contains("`outrider replica sync --rebase`"));
+    update(&mut seen, 9, &Report::default());
+    assert!(evaluate(&seen).reasons[0].contains("check outrider-replica@.timer"));
 }
 
 #[test]

@@ -112,14 +112,14 @@ fn long_waits() -> Result<(), Violation> {
     ends(&mut stage, WRITER, queued, MINUTE)
 }
 
-/// Allocations fail on a volume that is almost empty. Only those that nearly fit count.
+/// Allocations fail. Those that nearly fit count, and ordinary ones on a volume that is filling.
 pub const NO_SPACE: Script = Script { name: "a lasting lack of space is reported", run: no_space };
 
 fn no_space() -> Result<(), Violation> {
     let mut stage = start_for(8)?;
     let File { ino, handle, .. } = stage.put("large")?;
     let allocate = |len| Op::Fallocate { ino, handle, at: 0, len, mode: FallocateMode::Allocate };
-    let free = writer(&stage.world).space().blocks_available * 4096;
+    let size = writer(&stage.world).space().blocks * 4096;
     let fail = |stage: &mut Cluster, len, times| {
         (0..times).try_for_each(|_| {
             let id = begin(&mut stage.world, WRITER, allocate(len));
@@ -129,16 +129,23 @@ fn no_space() -> Result<(), Violation> {
         })
     };
     let is_named = |it: &TroubleRecord| it.refusals == 3 && it.refusal_ino == ino.0;
-    fail(&mut stage, free * 3, 4)?;
-    require_none(&mut stage, "after requests for far more than is free")?;
-    fail(&mut stage, free * 3 / 2, 2)?;
+    fail(&mut stage, size * 5 / 4, 4)?;
+    require_none(&mut stage, "after requests for more than the volume")?;
+    fail(&mut stage, size, 2)?;
     require_none(&mut stage, "after two failures")?;
-    fail(&mut stage, free * 3 / 2, 1)?;
+    fail(&mut stage, size, 1)?;
     require_of_writer(&mut stage, "the third failure", is_named)?;
     call(&mut stage.world, WRITER, allocate(8192))?;
     stage.wait(SECOND * 5)?;
     require_none(&mut stage, "after a success")?;
-    fail(&mut stage, free * 3 / 2, 3)?;
+
+    // A sixteenth of the volume stays free.
+    let used = writer(&stage.world).space().blocks_available * 4096 - size / 16;
+    call(&mut stage.world, WRITER, allocate(used))?;
+    stage.wait(SECOND * 5)?;
+    fail(&mut stage, used + size / 3, 4)?;
+    require_none(&mut stage, "after requests for far more than is free")?;
+    fail(&mut stage, used + size / 5, 3)?;
     require_of_writer(&mut stage, "the next series", is_named)?;
     stage.wait(SECOND * 90)?;
     require_none(&mut stage, "long after the last failure")

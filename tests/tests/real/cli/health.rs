@@ -135,7 +135,7 @@ fn failing_calls_reach_status_doctor_and_the_gauge() {
     };
     until("the gauge is clear", || has_gauge(" 0").then_some(()));
     let space = rustix::fs::statvfs(&at).unwrap();
-    let too_much = space.f_bavail * space.f_frsize * 3 / 2;
+    let too_much = space.f_bavail * space.f_frsize + (1 << 20);
     let while_failing = |what, is_so: &dyn Fn() -> bool| {
         until(what, || {
             assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, too_much), Err(Errno::NOSPC));

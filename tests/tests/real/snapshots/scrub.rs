@@ -83,7 +83,9 @@ fn totals_include_the_unchanged_files_of_each_snapshot() {
 fn scrub_warns_of_hidden_snapshots() {
     let Some(site) = site() else { return };
     let warns = || site.sh("$O scrub --data one 2>&1").contains("no snapshot is verified");
-    site.sh("mkdir one/.snapshots; $O snapshot create volume s");
+    site.sh("mkdir one/.snapshots");
+    assert!(!warns());
+    site.sh("$O status one | grep 'Last scrub: .* ago'; $O snapshot create volume s");
     assert!(warns());
     site.sh("mv one/.snapshots one/other");
     assert!(!warns());

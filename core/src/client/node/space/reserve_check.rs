@@ -13,24 +13,29 @@
 use super::{Borrowed, FREEING_MAX, Space};
 use crate::client::node::engine::Engine;
 use crate::client::node::slots::{Park, Stage};
+use crate::client::op::Statfs;
 use core::time::Duration;
 use outrider_hal::Instant;
 
 /// The longest that other clients' frees may take to appear in the figures.
 const OTHERS_MAX: Duration = Duration::from_secs(1);
 
-/// A reservation of more than this many times the free space is the caller's error, and no sign
-/// that the volume lacks space.
-const OVERSIZE_FACTOR: u64 = 2;
-
 /// Blocks left for writes: a thousandth of the volume, at most 4 MiB.
 fn kept_for_writes(volume_blocks: u64) -> u64 {
     (volume_blocks / 1024).clamp(64, 1024)
 }
 
+/// Whether a reservation is the caller's error, and no sign that the volume lacks space. On a
+/// volume that is filling up, an ordinary one is also far more than is free, so its share of the
+/// volume counts too.
+fn is_oversized(blocks: u64, space: &Statfs) -> bool {
+    let is_far_too_much = blocks / 2 > space.blocks_available && blocks > space.blocks / 4;
+    is_far_too_much || blocks > space.blocks
+}
+
 /// Ends the check for `blocks` free blocks, and lets the operation go on.
 fn conclude(at: usize, blocks: u64, is_free: bool, engine: &mut Engine<'_>) {
-    let is_oversized = blocks / OVERSIZE_FACTOR > engine.space.blocks_available;
+    let is_oversized = is_oversized(blocks, &engine.space);
     let body = engine.slots.body(at);
     body.task.set_has_space(is_free);
     body.is_oversized = is_oversized;
