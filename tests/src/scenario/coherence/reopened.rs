@@ -72,7 +72,8 @@ async fn read(thread: &mut Thread, version: &Version) -> Result<(), Failure> {
             thread.pause(5 * MILLI).await;
         }
         thread.process.close(file).await?;
-        thread.pause(200 * MILLI).await;
+        // The file must often be closed by all readers while it is overwritten.
+        thread.pause(600 * MILLI).await;
     }
     Ok(())
 }
@@ -101,7 +102,7 @@ async fn overwrite(thread: &mut Thread, version: &Version) -> Result<(), Failure
         let host = usize::from(thread.rng.below(4) == 0);
         let writer = &writers[host];
         let other = &writers[1 - host];
-        let is_own = thread.rng.below(3) == 0;
+        let is_own = thread.rng.below(2) == 0;
         let name = if is_own { file_path() } else { path("one/neighbour") };
         count += 1;
         let data = format!("{count:04}").into_bytes();
