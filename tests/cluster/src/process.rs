@@ -18,8 +18,11 @@ use std::time::{Duration, Instant};
 pub use supervised::{DUMP_PREFIX, Log};
 use tempfile::TempDir;
 
-/// The timeout of every wait, long enough for a loaded machine.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout of every wait. It only finds hangs: beside the gate's other tests on two slow cores,
+/// a step can take ten times as long as alone.
+pub const TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a killed process may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The directory for temporary files in memory.
 pub(crate) const MEMORY: &str = "/dev/shm";
@@ -264,7 +267,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.begin_kill();
         // A process blocked in a mount may exit only with that mount, which is dropped later.
-        let deadline = Instant::now() + TIMEOUT / 10;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }

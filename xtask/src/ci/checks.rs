@@ -16,15 +16,15 @@ use std::process::Command;
 /// Crates that must do without std and without an allocator, with everything they depend on.
 const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 
-/// Scenarios and their seeds. The simulator's own tests run seeds 0 and 1 of these twice, and
+/// Scenarios and their seeds. The simulator's own tests run seed 0 of these twice, and
 /// `cargo xtask nightly` runs hundreds.
 const SMOKE: [(&str, Range<u32>); 3] = [("server", 2..6), ("mount", 2..4), ("coherence", 2..4)];
 
 const FLAKE8: Tool = Tool { program: "flake8", package: "flake8" };
 const MYPY: Tool = Tool { program: "mypy", package: "mypy" };
 
-/// Fuzzing time for each decoder.
-const FUZZ_SECONDS: u64 = 3;
+/// Fuzzing time for each decoder. Each is also a test with a fixed number of inputs.
+const FUZZ_SECONDS: u64 = 1;
 
 /// Runs all checks; the first that fails ends it.
 pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {

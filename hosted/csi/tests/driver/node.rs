@@ -102,13 +102,15 @@ impl Node {
     /// Restarts the controller with snapshots, and with a mutant unless that is empty.
     ///
     /// Its `outrider` first runs the script `hook`, if that exists. The walk for a tree NAME then
-    /// waits while the file `gate-NAME` exists.
+    /// waits while the file `gate-NAME` exists. It runs at the priority of the tests, which would
+    /// otherwise starve it.
     pub(crate) fn restart_for_snapshots(&mut self, options: &str, mutant: &str) {
         self.controller.process.kill();
         self.sh(r#"[ ! -e hooked ] || exit 0; mkdir hooked; cp $CSI hooked
             cat >hooked/outrider <<'END'
 #!/bin/sh
 cd -P .; S=$OUTRIDER_STATE
+renice 0 $$ >/dev/null 2>&1
 [ ! -e $S/hook ] || . $S/hook
 while [ $1 = clone ] && [ -e $S/gate-${PWD##*/} ]; do sleep 0.1; done
 exec $O "$@"

@@ -44,17 +44,17 @@ fn is_of_event(pair: &Pair) -> bool {
     matches!(pair.0, Factor::Event(_))
 }
 
+/// The nightly test below also requires that each such event has an effect.
 #[test]
-fn every_event_meets_every_scenario_event_and_release() {
-    let (mut pairs, has_event) = (Pairs::new(), |it: &Pair| matches!(it.1, Factor::Event(_)));
-    for scenario in ALL.iter().filter(|it| it.events.is_some()) {
-        cover(scenario, &mut pairs, |it| it.0 == Factor::Scenario(scenario.name) && has_event(it));
+fn some_seed_attempts_each_pair() {
+    let mut missing = Pairs::new().missing();
+    for (scenario, rules) in ALL.iter().filter_map(|it| Some((it, it.events?))) {
+        for seed in 0..SEEDS {
+            let schedule = rules.draw(seed);
+            let attempted = pairs_of(scenario, seed, |event| schedule.has(event));
+            missing.retain(|pair| !attempted.contains(pair));
+        }
     }
-    cover(&coherence::SCENARIO, &mut pairs, is_of_event);
-    println!("{pairs}");
-    let mut missing = pairs.missing();
-    // The next test has the other pairs, which need no run.
-    missing.retain(|it| is_of_event(it) || has_event(it));
     assert_eq!(missing, []);
 }
 
@@ -108,5 +108,26 @@ fn bad_disk_and_scarcity_catch_their_mutants() {
             caught.as_ref().is_some_and(|found| found.to_string().contains(symptom)),
             "{caught:?}"
         );
+    }
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow; cargo xtask nightly runs it"]
+    fn every_event_meets_every_scenario_event_and_release() {
+        let (mut pairs, has_event) = (Pairs::new(), |it: &Pair| matches!(it.1, Factor::Event(_)));
+        for scenario in ALL.iter().filter(|it| it.events.is_some()) {
+            cover(scenario, &mut pairs, |it| {
+                it.0 == Factor::Scenario(scenario.name) && has_event(it)
+            });
+        }
+        cover(&coherence::SCENARIO, &mut pairs, is_of_event);
+        println!("{pairs}");
+        let mut missing = pairs.missing();
+        // `every_scenario_gets_the_volume_of_every_release` has the other pairs, which need no run.
+        missing.retain(|it| is_of_event(it) || has_event(it));
+        assert_eq!(missing, []);
     }
 }

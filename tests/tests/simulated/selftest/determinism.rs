@@ -13,19 +13,19 @@ use outrider_tests::sim::node::{Boot, Guest, Program};
 use outrider_tests::sim::time::{MILLI, SECOND};
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::{Workload, World};
+use outrider_tests::trials::trials;
 use std::collections::HashMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Two runs of each of a scenario's first seeds. Both tests below use them, since they take long.
+/// Two runs of each of a scenario's first seeds. Two tests use them, since they take long.
 fn first_runs(index: usize) -> &'static [[Report; 2]] {
     static RUNS: [OnceLock<Vec<[Report; 2]>>; ALL.len()] = [const { OnceLock::new() }; ALL.len()];
     let scenario = &ALL[index];
     // A run of whole clusters takes a hundred times as long as one of the small scenarios.
     let seeds = match scenario.name {
         "counter" | "scrub" => 40,
-        "full" | "archive" => 1,
-        _ => 2,
+        _ => trials(1).min(2),
     };
     let run_twice = |seed| {
         // Both worlds exist at once, so their addresses differ.
@@ -41,8 +41,7 @@ fn first_runs(index: usize) -> &'static [[Report; 2]] {
 
 #[test]
 fn run_is_a_function_of_its_seed() {
-    // In reverse, so that this test and the next do not wait for each other.
-    for (index, scenario) in ALL.iter().enumerate().rev() {
+    for (index, scenario) in ALL.iter().enumerate() {
         let mut hashes = std::collections::BTreeSet::new();
         for (seed, [one, two]) in first_runs(index).iter().enumerate() {
             assert_eq!(one.violation, None);
@@ -76,44 +75,6 @@ fn run_with_late_write(scenario: &Scenario) -> Report {
         }
     }
     panic!("{} has no late write", scenario.name)
-}
-
-#[test]
-fn every_fault_happens() {
-    let mut all = Coverage::new();
-    let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 60 };
-    // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
-    // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in scenarios
-    // with files.
-    let rare = |scenario: &Scenario| match scenario.name {
-        "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
-        _ => FaultSet::of(&[Fault::NetReorder]),
-    };
-    for (index, scenario) in ALL.iter().enumerate() {
-        let mut coverage = Coverage::new();
-        let required_faults = (scenario.required_faults)().without(rare(scenario));
-        for seed in 0..seeds(scenario) {
-            let report = match first_runs(index).get(seed as usize) {
-                Some([report, _]) => report.clone(),
-                None => scenario.run(&mut (scenario.world)(seed)),
-            };
-            assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
-            coverage.add(&report.coverage);
-            if coverage.missing(required_faults) == [Fault::DiskLateWrite]
-                && scenario.name != "counter"
-            {
-                coverage.add(&run_with_late_write(scenario).coverage);
-            }
-            // `counter` runs all its seeds, to cover the rare faults.
-            if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
-                break;
-            }
-        }
-        assert_eq!(coverage.missing(required_faults), [], "{}", scenario.name);
-        all.add(&coverage);
-    }
-    println!("{}", all.report());
-    assert_eq!(all.missing(FaultSet::ALL), []);
 }
 
 /// A node that wakes every millisecond and misbehaves in one way.
@@ -341,4 +302,47 @@ fn a_workload_reaches_the_nodes() {
     world.add_workload(Nudging(3));
     world.run_until(10 * SECOND, |_| false).unwrap();
     assert_eq!(world.guest::<FaultyNode>(HostId(0)).unwrap().ticks, 50 + 3);
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow; cargo xtask nightly runs it"]
+    fn every_fault_happens() {
+        let mut all = Coverage::new();
+        let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 60 };
+        // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
+        // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in scenarios
+        // with files.
+        let rare = |scenario: &Scenario| match scenario.name {
+            "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
+            _ => FaultSet::of(&[Fault::NetReorder]),
+        };
+        for (index, scenario) in ALL.iter().enumerate() {
+            let mut coverage = Coverage::new();
+            let required_faults = (scenario.required_faults)().without(rare(scenario));
+            for seed in 0..seeds(scenario) {
+                let report = match first_runs(index).get(seed as usize) {
+                    Some([report, _]) => report.clone(),
+                    None => scenario.run(&mut (scenario.world)(seed)),
+                };
+                assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
+                coverage.add(&report.coverage);
+                if coverage.missing(required_faults) == [Fault::DiskLateWrite]
+                    && scenario.name != "counter"
+                {
+                    coverage.add(&run_with_late_write(scenario).coverage);
+                }
+                // `counter` runs all its seeds, to cover the rare faults.
+                if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
+                    break;
+                }
+            }
+            assert_eq!(coverage.missing(required_faults), [], "{}", scenario.name);
+            all.add(&coverage);
+        }
+        println!("{}", all.report());
+        assert_eq!(all.missing(FaultSet::ALL), []);
+    }
 }

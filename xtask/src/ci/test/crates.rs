@@ -28,7 +28,7 @@ const THREADS: &str = "RUST_TEST_THREADS";
 const WAITING_THREADS: usize = 8;
 
 /// How many of a program's slowest tests are named, and from which duration on.
-const SLOW_TESTS_MAX: usize = 10;
+const SLOW_TESTS_MAX: usize = 40;
 const SLOW: Duration = Duration::from_secs(5);
 
 /// The variable that tells tests where `outrider` and its archiver are, so that they call no cargo.
@@ -39,7 +39,7 @@ const PROGRAMS: &str = "OUTRIDER_PROGRAMS";
 const SEED: &str = "PROPTEST_RNG_SEED";
 
 /// On two slow cores, the CPU-bound lane hardly runs until the other lanes have ended.
-const TIME_LIMIT: Duration = Duration::from_hours(1);
+const TIME_LIMIT: Duration = Duration::from_mins(75);
 
 /// A test program.
 #[derive(Debug)]
