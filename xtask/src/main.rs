@@ -130,7 +130,11 @@ enum Task {
     Fuzz(stress::fuzz::Options),
     /// Run all checks other than tests: format, lints, documentation, no_std and no alloc, the
     /// image.
-    Ci,
+    Ci {
+        /// Run only the checks of the sources. They do not wait for a build of the tests.
+        #[arg(long)]
+        sources: bool,
+    },
     /// Run `test` and `ci` in parallel.
     Gate {
         /// Do not repeat the tests that `test --short` has just passed. The caller must ensure that
@@ -180,7 +184,8 @@ fn main() -> ExitCode {
         Task::Bench { arguments } if bench::wants_general_help(arguments) => print_help("bench"),
         Task::Bench { arguments } => bench::run(&tools, arguments),
         Task::Fuzz(options) => stress::fuzz::run(options),
-        Task::Ci => ci::checks::run(&tools),
+        Task::Ci { sources: true } => ci::checks::check_sources(&tools, &Default::default()),
+        Task::Ci { sources: false } => ci::checks::run(&tools),
         Task::Gate { after_short } => ci::gate::run(&tools, *after_short),
         Task::Nightly(options) => ci::nightly::run(&tools, options),
     };

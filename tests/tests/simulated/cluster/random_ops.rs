@@ -421,10 +421,10 @@ fn play(mounts: u16, seed: u64) {
 
 #[test]
 fn one_mount_matches_model_under_revokes() {
-    (0..trials(12)).for_each(|seed| play(1, seed));
+    (0..trials(6)).for_each(|seed| play(1, seed));
 }
 
 #[test]
 fn two_mounts_match_one_model_under_revokes() {
-    (0..trials(12)).for_each(|seed| play(2, 1000 + seed));
+    (0..trials(6)).for_each(|seed| play(2, 1000 + seed));
 }

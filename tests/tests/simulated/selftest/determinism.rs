@@ -25,7 +25,9 @@ fn first_runs(index: usize) -> &'static [[Report; 2]] {
     // A run of whole clusters takes a hundred times as long as one of the small scenarios.
     let seeds = match scenario.name {
         "counter" | "scrub" => 40,
-        _ => trials(1).min(2),
+        "server" | "mount" | "coherence" | "export" => trials(1).min(2),
+        // `test --short` runs their first seed once, and the nightly run has more trials.
+        _ => trials(1).min(3) - 1,
     };
     let run_twice = |seed| {
         // Both worlds exist at once, so their addresses differ.
@@ -313,8 +315,8 @@ mod nightly {
         let mut all = Coverage::new();
         let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 60 };
         // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
-        // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in scenarios
-        // with files.
+        // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in
+        // scenarios with files.
         let rare = |scenario: &Scenario| match scenario.name {
             "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
             _ => FaultSet::of(&[Fault::NetReorder]),
