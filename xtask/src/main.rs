@@ -51,7 +51,7 @@ enum Task {
     Docs,
     /// Run all tests: those of the crates, of the image on QEMU, and of clusters.
     Test {
-        /// Run only tests whose names contain this.
+        /// Run only tests whose names contain this, even slow ones. `nightly` runs all slow ones.
         filter: Option<String>,
         /// Run only the core's unit tests, a seed of each simulated scenario, tests of POSIX
         /// behaviour on real mounts, and boots of the image.

@@ -224,6 +224,7 @@ fn accepting_one_file_leaves_the_others_with_its_blocks_listed() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn file_that_gets_the_freed_blocks_is_not_listed() {
     let Some(site) = Site::new(&["-O", "clones"]) else { return };
     site.make_bad();

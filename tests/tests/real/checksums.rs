@@ -422,6 +422,7 @@ fn thousand<T: Send>(work: impl Fn(u64) -> T + Sync) -> Vec<T> {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn thousand_faults_are_never_returned_and_scrub_names_each_file() {
     let Some(site) = Site::new(&[]) else { return };
     site.sh("mkdir one/0 one/1; $O checksums add --unit 64K one/1; cp good one/0; cp good one/1");

@@ -289,6 +289,7 @@ fn with_mounted(dir: &Path, how: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn volume_that_has_grown_moves_without_loss() {
     let Some(site) = site() else { return };
     site.sh(&format!(

@@ -35,6 +35,7 @@ fn is_killed(
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn call_that_is_killed_before_any_step_can_be_repeated() {
     const CONTROLLER: &str = "controller --no-watch";
     const NODE: &str = "node --node n";

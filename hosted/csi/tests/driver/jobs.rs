@@ -61,6 +61,7 @@ fn lost_temporary_snapshot_is_not_taken_again() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn controller_that_is_killed_at_any_step_finishes_and_cleans_up() {
     const KILL: &str = "rm $S/hook; kill -KILL $PPID";
     // The first kills the walk in its middle.
@@ -112,6 +113,7 @@ fn controller_that_is_killed_at_any_step_finishes_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn tree_that_cannot_be_cloned_fails_for_good_and_holds_nothing() {
     Node::test(|node| {
         node.restart_for_snapshots("--no-watch", "");
@@ -160,6 +162,7 @@ fn quota_of_the_volume_keeps_no_temporary_snapshot() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn full_volume_ends_a_walk_that_holds_space_and_delays_a_restore() {
     Node::test(|node| {
         node.restart_for_snapshots("--no-watch", "");

@@ -33,6 +33,7 @@ fn step(node: &Node, left: &str) {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn hostile_tree_is_removed_with_its_limit_and_nothing_else() {
     Node::test(|node| {
         let claim = node.controller.create_with("a", |it| it.capacity_range = range(99 * MIB, 0));
@@ -120,6 +121,7 @@ fn trash_yields_only_what_is_needed_although_the_space_returns_late() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn trash_is_not_emptied_for_space_that_a_snapshot_holds() {
     Node::test(|node| {
         for name in ["a", "b"] {
@@ -137,6 +139,7 @@ fn trash_is_not_emptied_for_space_that_a_snapshot_holds() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn clones_expire_early_only_if_their_blocks_return() {
     Node::test(|node| {
         for name in ["a", "b", "c", "source"] {

@@ -181,6 +181,7 @@ fn volume_in_use_is_consistent_at_first_attempt() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn a_check_outlives_its_pin_and_its_leader() {
     let Some(volume) = Volume::with("256M", 2, &[]) else { return };
     let (device, mut leader) = (volume.device(), volume.serve_slot(0));

@@ -69,6 +69,7 @@ fn errno<T>(result: io::Result<T>) -> Option<Errno> {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn snapshots_are_readable_beside_the_live_volume() {
     if !Need::Python.is_met() {
         return;

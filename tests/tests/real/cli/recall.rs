@@ -14,6 +14,7 @@ fn users_recall_release_and_pin_only_their_own_files() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn agent_stages_without_polling_and_ahead_of_readers_but_not_of_glances() {
     if !Need::Python.is_met() {
         return;

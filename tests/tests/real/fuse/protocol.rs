@@ -223,6 +223,7 @@ fn mount_matches_ext4_for_root() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn mount_matches_ext4_for_all_users() {
     let seeds = 100..114;
     let succeeded: usize =

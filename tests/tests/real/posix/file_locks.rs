@@ -404,6 +404,7 @@ print(*database.execute('select count(*) from rows').fetchone(),
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn a_flock_does_not_overtake_the_close_before_it() {
     if !Need::Python.is_met() {
         return;

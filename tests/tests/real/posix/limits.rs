@@ -81,6 +81,30 @@ fn requests_blocked_on_a_paused_host_delay_no_other_file() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
+fn user_at_the_limit_of_file_locks_leaves_locks_for_other_users() {
+    const LIMIT: i64 = 1 << 17;
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let ((mut one, here), (two, there)) = (volume.mount("a"), volume.mount("b"));
+    fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).unwrap();
+    let many = open_as(1234, &here, "many");
+    (0..LIMIT).for_each(|at| lock_byte(&many, 2 * at).unwrap());
+    assert_eq!(lock_byte(&many, 2 * LIMIT), Err(Errno::ENOLCK));
+    one.process.expect_line("user 1234 has reached the limit of 131072 file locks");
+    assert_eq!(lock_byte(&open_as(4321, &here, "other"), 0), Ok(()));
+
+    // The leader takes them all when another host asks.
+    let remote = open_as(0, &there, "many");
+    assert_eq!(lock_byte(&remote, 2 * LIMIT - 2), Err(Errno::EAGAIN));
+    assert_eq!(lock_byte(&remote, 1), Ok(()));
+    drop((many, remote));
+    one.stop();
+    two.stop();
+    server.stop();
+}
+
+#[test]
 fn more_flock_waiters_than_a_small_leader_takes_are_all_served() {
     const WAITERS: usize = 1100;
     let Some(volume) = Volume::make("64M") else { return };
@@ -109,53 +133,25 @@ fn more_flock_waiters_than_a_small_leader_takes_are_all_served() {
     server.stop();
 }
 
-mod nightly {
-    use super::*;
-
-    #[test]
-    #[ignore = "slow; cargo xtask nightly runs it"]
-    fn user_at_the_limit_of_file_locks_leaves_locks_for_other_users() {
-        const LIMIT: i64 = 1 << 17;
-        let Some(volume) = Volume::make("64M") else { return };
-        let mut server = volume.serve();
-        let ((mut one, here), (two, there)) = (volume.mount("a"), volume.mount("b"));
-        fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).unwrap();
-        let many = open_as(1234, &here, "many");
-        (0..LIMIT).for_each(|at| lock_byte(&many, 2 * at).unwrap());
-        assert_eq!(lock_byte(&many, 2 * LIMIT), Err(Errno::ENOLCK));
-        one.process.expect_line("user 1234 has reached the limit of 131072 file locks");
-        assert_eq!(lock_byte(&open_as(4321, &here, "other"), 0), Ok(()));
-
-        // The leader takes them all when another host asks.
-        let remote = open_as(0, &there, "many");
-        assert_eq!(lock_byte(&remote, 2 * LIMIT - 2), Err(Errno::EAGAIN));
-        assert_eq!(lock_byte(&remote, 1), Ok(()));
-        drop((many, remote));
-        one.stop();
-        two.stop();
-        server.stop();
-    }
-
-    #[test]
-    #[ignore = "slow; cargo xtask nightly runs it"]
-    fn seventy_thousand_open_files_leave_the_mount_usable() {
-        const HOLD: &str = r#"ulimit -n 3600 || exit
-            for ((i = 0; i < 3500; i++)); do exec {fd}<"$0" || exit; done; echo holding >&2; read"#;
-        let Some(volume) = Volume::make("64M") else { return };
-        let mut server = volume.serve();
-        let (mount, at) = volume.mount("a");
-        fs::write(at.join("file"), "data").unwrap();
-        let hold = |_| {
-            let mut bash = Command::new("bash");
-            bash.args(["-c", HOLD]).arg(at.join("file")).stdin(Stdio::piped());
-            let mut holder = Process::start(&mut bash);
-            holder.expect_line("holding");
-            holder
-        };
-        let holders: Vec<Process> = (0..20).map(hold).collect();
-        assert_eq!(fs::read_dir(&at).unwrap().count(), 1);
-        holders.into_iter().for_each(|mut holder| holder.kill());
-        mount.stop();
-        server.stop();
-    }
+#[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
+fn seventy_thousand_open_files_leave_the_mount_usable() {
+    const HOLD: &str = r#"ulimit -n 3600 || exit
+        for ((i = 0; i < 3500; i++)); do exec {fd}<"$0" || exit; done; echo holding >&2; read"#;
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("a");
+    fs::write(at.join("file"), "data").unwrap();
+    let hold = |_| {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", HOLD]).arg(at.join("file")).stdin(Stdio::piped());
+        let mut holder = Process::start(&mut bash);
+        holder.expect_line("holding");
+        holder
+    };
+    let holders: Vec<Process> = (0..20).map(hold).collect();
+    assert_eq!(fs::read_dir(&at).unwrap().count(), 1);
+    holders.into_iter().for_each(|mut holder| holder.kill());
+    mount.stop();
+    server.stop();
 }

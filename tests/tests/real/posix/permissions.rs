@@ -48,6 +48,7 @@ fn words(owned: &[String]) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn user_cannot_change_an_entry_that_another_host_has_just_made() {
     if !Need::Python.is_met() {
         return;

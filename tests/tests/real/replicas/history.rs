@@ -90,6 +90,7 @@ fn hourly_clone_goes_early_only_if_that_frees_enough_and_never_in_an_outage() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn full_disk_costs_only_old_clones_that_make_an_update_fit() {
     let Some(site) = Site::new(&["-O", "snapshots"]) else { return };
     site.sh("truncate -s 320M disk; mkfs.xfs -q disk; mkdir far");

@@ -65,6 +65,7 @@ fn scrub_reads_the_blocks_of_clones_and_snapshots_once() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn unchanged_files_of_snapshots_cost_a_scrub_and_a_repair_nothing() {
     let site = Site::after(|site| {
         site.count(
@@ -126,6 +127,7 @@ fn clone_skips_huge_holes() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn leaves_of_the_shared_table_are_read_together() {
     let site = Site::after(|site| {
         let file = File::create(site.volume.dir().join("one/image")).unwrap();

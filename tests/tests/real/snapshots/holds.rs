@@ -6,6 +6,7 @@ use crate::clones::fill;
 use crate::process::until;
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn only_its_end_a_release_or_force_ends_a_hold() {
     let Some(site) = site() else { return };
     site.sh("for name in auto-2020-01-01-00 auto-2020-01-01-01 s t; do

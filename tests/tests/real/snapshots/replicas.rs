@@ -74,6 +74,7 @@ fn status_and_metrics_show_each_replica() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn base_is_reported_long_before_it_fills_the_volume_and_then_stays() {
     let Some(site) = site() else { return };
     site.sh("head -c 90M /dev/zero >one/large; $O snapshot create one mine");
@@ -101,6 +102,7 @@ fn base_is_reported_long_before_it_fills_the_volume_and_then_stays() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn update_ends_the_warning() {
     let Some(site) = site() else { return };
     site.sh("head -c 90M /dev/zero >one/large");

@@ -53,6 +53,7 @@ fn only_options_without_once_change_the_schedule() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
     let Some(site) = site() else { return };
     site.sh("new() { $O snapshot create one auto-2020-01-$1; }

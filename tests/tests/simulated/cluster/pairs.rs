@@ -111,23 +111,17 @@ fn bad_disk_and_scarcity_catch_their_mutants() {
     }
 }
 
-mod nightly {
-    use super::*;
-
-    #[test]
-    #[ignore = "slow; cargo xtask nightly runs it"]
-    fn every_event_meets_every_scenario_event_and_release() {
-        let (mut pairs, has_event) = (Pairs::new(), |it: &Pair| matches!(it.1, Factor::Event(_)));
-        for scenario in ALL.iter().filter(|it| it.events.is_some()) {
-            cover(scenario, &mut pairs, |it| {
-                it.0 == Factor::Scenario(scenario.name) && has_event(it)
-            });
-        }
-        cover(&coherence::SCENARIO, &mut pairs, is_of_event);
-        println!("{pairs}");
-        let mut missing = pairs.missing();
-        // `every_scenario_gets_the_volume_of_every_release` has the other pairs, which need no run.
-        missing.retain(|it| is_of_event(it) || has_event(it));
-        assert_eq!(missing, []);
+#[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
+fn every_event_meets_every_scenario_event_and_release() {
+    let (mut pairs, has_event) = (Pairs::new(), |it: &Pair| matches!(it.1, Factor::Event(_)));
+    for scenario in ALL.iter().filter(|it| it.events.is_some()) {
+        cover(scenario, &mut pairs, |it| it.0 == Factor::Scenario(scenario.name) && has_event(it));
     }
+    cover(&coherence::SCENARIO, &mut pairs, is_of_event);
+    println!("{pairs}");
+    let mut missing = pairs.missing();
+    // `every_scenario_gets_the_volume_of_every_release` has the other pairs, which need no run.
+    missing.retain(|it| is_of_event(it) || has_event(it));
+    assert_eq!(missing, []);
 }

@@ -47,6 +47,7 @@ fn every_commit_accounts_for_all_blocks_and_mounts_finish() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn silent_compactors_do_not_stall_the_cluster() {
     for seed in 1..=6 {
         let report = SCENARIO.run(&mut with_silent_compactors(seed));

@@ -306,45 +306,41 @@ fn a_workload_reaches_the_nodes() {
     assert_eq!(world.guest::<FaultyNode>(HostId(0)).unwrap().ticks, 50 + 3);
 }
 
-mod nightly {
-    use super::*;
-
-    #[test]
-    #[ignore = "slow; cargo xtask nightly runs it"]
-    fn every_fault_happens() {
-        let mut all = Coverage::new();
-        let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 60 };
-        // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
-        // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in
-        // scenarios with files.
-        let rare = |scenario: &Scenario| match scenario.name {
-            "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
-            _ => FaultSet::of(&[Fault::NetReorder]),
-        };
-        for (index, scenario) in ALL.iter().enumerate() {
-            let mut coverage = Coverage::new();
-            let required_faults = (scenario.required_faults)().without(rare(scenario));
-            for seed in 0..seeds(scenario) {
-                let report = match first_runs(index).get(seed as usize) {
-                    Some([report, _]) => report.clone(),
-                    None => scenario.run(&mut (scenario.world)(seed)),
-                };
-                assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
-                coverage.add(&report.coverage);
-                if coverage.missing(required_faults) == [Fault::DiskLateWrite]
-                    && scenario.name != "counter"
-                {
-                    coverage.add(&run_with_late_write(scenario).coverage);
-                }
-                // `counter` runs all its seeds, to cover the rare faults.
-                if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
-                    break;
-                }
+#[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
+fn every_fault_happens() {
+    let mut all = Coverage::new();
+    let seeds = |scenario: &Scenario| if scenario.name == "counter" { 400 } else { 60 };
+    // `NetReorder` needs two connections between the same hosts. That is rare in a cluster and
+    // common in `counter`. `DiskLateWrite` needs a crash during a write, which is rare in
+    // scenarios with files.
+    let rare = |scenario: &Scenario| match scenario.name {
+        "register" | "mount" => FaultSet::of(&[Fault::NetReorder, Fault::DiskLateWrite]),
+        _ => FaultSet::of(&[Fault::NetReorder]),
+    };
+    for (index, scenario) in ALL.iter().enumerate() {
+        let mut coverage = Coverage::new();
+        let required_faults = (scenario.required_faults)().without(rare(scenario));
+        for seed in 0..seeds(scenario) {
+            let report = match first_runs(index).get(seed as usize) {
+                Some([report, _]) => report.clone(),
+                None => scenario.run(&mut (scenario.world)(seed)),
+            };
+            assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
+            coverage.add(&report.coverage);
+            if coverage.missing(required_faults) == [Fault::DiskLateWrite]
+                && scenario.name != "counter"
+            {
+                coverage.add(&run_with_late_write(scenario).coverage);
             }
-            assert_eq!(coverage.missing(required_faults), [], "{}", scenario.name);
-            all.add(&coverage);
+            // `counter` runs all its seeds, to cover the rare faults.
+            if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
+                break;
+            }
         }
-        println!("{}", all.report());
-        assert_eq!(all.missing(FaultSet::ALL), []);
+        assert_eq!(coverage.missing(required_faults), [], "{}", scenario.name);
+        all.add(&coverage);
     }
+    println!("{}", all.report());
+    assert_eq!(all.missing(FaultSet::ALL), []);
 }

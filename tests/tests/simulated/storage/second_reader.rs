@@ -11,6 +11,7 @@ use outrider_tests::sim::cluster::programs::CLIENTS;
 use outrider_tests::sim::cluster::volume::volume;
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn independent_reader_agrees_on_simulated_disks() {
     if !Need::Python.is_met() {
         return;

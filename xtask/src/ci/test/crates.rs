@@ -19,9 +19,9 @@ use std::{env, fs, io, thread};
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 4] = ["real", "driver", "outrider_hosted", "outrider"];
 
-/// A part of the names of the tests that are too slow for the gate. They are marked `#[ignore]`,
-/// and run only if the filter has this part.
-pub(crate) const NIGHTLY: &str = "::nightly::";
+/// The filter for all tests that are too slow for the gate. They are marked `#[ignore]`, and run
+/// only with this filter or with one that matches their names.
+pub(crate) const NIGHTLY: &str = "nightly";
 
 /// The variable that sets a test program's number of threads, and its value for those that wait.
 const THREADS: &str = "RUST_TEST_THREADS";
@@ -124,6 +124,18 @@ impl Program {
         Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(Into::into).collect())
     }
 
+    /// The names of the tests that a filter of `cargo xtask test` selects.
+    fn due(&self, filter: Option<&str>) -> Result<Vec<String>, Failure> {
+        match filter {
+            Some(NIGHTLY) => self.list(&["--ignored"]),
+            Some(part) => self.list(&[part]),
+            None => {
+                let slow = self.list(&["--ignored"])?;
+                Ok(self.list(&[])?.into_iter().filter(|test| !slow.contains(test)).collect())
+            }
+        }
+    }
+
     /// The name of one of its tests among those of all programs.
     pub(super) fn full_name(&self, test: &str) -> String {
         format!("{}::{test}", self.name)
@@ -136,19 +148,16 @@ impl Program {
         is_wanted: impl Fn(&str) -> bool,
         times: &Timetable,
     ) -> Tally {
-        let tests = match self.list(filter.as_slice()) {
-            Ok(tests) => tests,
+        let due = match self.due(filter) {
+            Ok(due) => due,
             Err(failure) => return Tally::of(&self.name, Err(failure.into())),
         };
-        let is_nightly = filter.is_some_and(|filter| filter.contains(NIGHTLY));
-        let due = tests.iter().filter(|test| is_nightly || !test.contains(NIGHTLY));
-        let wanted = due.filter(|test| is_wanted(&self.full_name(test)));
+        let wanted = due.iter().filter(|test| is_wanted(&self.full_name(test)));
         let mut arguments: Vec<&str> = wanted.map(String::as_str).collect();
         if arguments.is_empty() {
             return Tally::default();
         }
-        arguments.push("--exact");
-        arguments.extend(is_nightly.then_some("--include-ignored"));
+        arguments.extend(["--exact", "--include-ignored"]);
         times.time(&format!("tests of {}", self.name), || self.run(&arguments))
     }
 

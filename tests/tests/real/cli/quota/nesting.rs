@@ -211,6 +211,7 @@ fn killed_command_reserves_its_part_and_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "slow; cargo xtask nightly runs it"]
 fn no_write_fails_that_fits_before_and_after_a_command() {
     if !Need::Python.is_met() {
         return;
