@@ -21,19 +21,12 @@ fn run_until(feature: u64, work: &str, scenarios: &[&str]) {
 
 #[test]
 #[ignore = "slow; cargo xtask nightly runs it"]
-fn mounts_count_shared_blocks_and_keep_snapshots() {
-    run_until(INCOMPAT_CLONES, COUNTED, &["mount"]);
-    run_until(INCOMPAT_SNAPSHOTS, VERIFIED, &["mount"]);
-}
-
-#[test]
-#[ignore = "slow; cargo xtask nightly runs it"]
 fn shared_blocks_are_counted_and_never_overwritten() {
-    run_until(INCOMPAT_CLONES, COUNTED, &["export", "archive", "full", "chaos"]);
+    run_until(INCOMPAT_CLONES, COUNTED, &["mount", "export", "archive", "full", "chaos"]);
 }
 
 #[test]
 #[ignore = "slow; cargo xtask nightly runs it"]
 fn snapshots_keep_the_state_of_their_instant() {
-    run_until(INCOMPAT_SNAPSHOTS, VERIFIED, &["export", "archive", "full"]);
+    run_until(INCOMPAT_SNAPSHOTS, VERIFIED, &["mount", "export", "archive", "full"]);
 }
