@@ -36,6 +36,7 @@ pub mod journal;
 pub mod key;
 pub mod layout;
 pub mod marker;
+pub mod marks;
 pub mod parity;
 pub mod quorum;
 pub mod quota;

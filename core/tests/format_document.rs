@@ -8,7 +8,7 @@
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
-    admin_block, bad_data, block, btree, extent, health_block, incident, item, journal, key,
+    admin_block, bad_data, block, btree, extent, health_block, incident, item, journal, key, marks,
     parity, quorum, quota, records, references, replica, root, run, settings, snapshots,
     super_block, tags,
 };
@@ -69,6 +69,8 @@ const DISK: &[(&str, &[Structure])] = &[
             item::DirentRecord,
             item::XattrRecord,
             item::ExtentRecord,
+            marks::MarkRecord,
+            marks::MarkWords,
             quota::LimitsRecord,
             quota::UsageRecord,
             tags::TotalRecord,

@@ -260,6 +260,12 @@ groups:
         annotations:
           summary: "Within 10 minutes, a mount has given EIO for another cause than a bad block."
           remedy: "See that host's log. `outrider incidents accept` ends the wait."
+      - alert: OutriderDataUnconfirmed
+        expr: outrider_condition{condition="data-unconfirmed"} > 0
+        for: 1m
+        annotations:
+          summary: "Within 10 minutes, overwrites that a crash interrupted have got new checksums."
+          remedy: "Check the files if the device is suspect. `outrider incidents accept` ends the wait."
       - alert: OutriderNodeError
         expr: outrider_condition{condition="node-error"} > 0
         for: 1m

@@ -93,6 +93,9 @@ pub enum IoError {
     Device,
     /// The device does not support the operation, such as a write to a read-only device.
     Unsupported,
+    /// A write has changed nothing, because the old contents of a block that it covers in part do
+    /// not match their checksum.
+    Mismatch,
 }
 
 impl fmt::Display for IoError {
@@ -101,6 +104,7 @@ impl fmt::Display for IoError {
             IoError::OutOfRange => "beyond the end of the device",
             IoError::Device => "device error",
             IoError::Unsupported => "not supported by the device",
+            IoError::Mismatch => "checksum mismatch",
         })
     }
 }

@@ -1,5 +1,6 @@
 //! The long-running processes: a mount, a server, and the watchdog beside each.
 
+mod bad_data_list;
 pub(crate) mod embedded_server;
 pub(crate) mod exit_report;
 pub(crate) mod fence;

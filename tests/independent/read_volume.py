@@ -15,19 +15,12 @@ import struct
 import sys
 
 sys.dont_write_bytecode = True
+from data_sums import ALL_ONES, parse_checksums, parse_mark, verify_units  # noqa: E402
+from errors import Wrong, demand  # noqa: E402
 from hashes import MASK, crc32c, siphash  # noqa: E402
 
 BLOCK = 4096
 FIRST = 256
-
-
-class Wrong(Exception):
-    pass
-
-
-def demand(condition, what):
-    if not condition:
-        raise Wrong(what)
 
 
 class Volume:
@@ -75,7 +68,7 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
         # Bits 7, 14, 15 and 19: quotas, clones, snapshots.
-        demand(incompat & ~0xfebf1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x1febf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -503,7 +496,7 @@ KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o1200
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN, CLONED = 1, 2, 4
 SEALED, COUNTED, ALLOCATED = 16, 32, 256
-CHECKSUMS, ALL_ONES = 64, 0xFFFFFFFF
+CHECKSUMS = 64
 USER, GROUP, PROJECT = 1, 2, 3
 TAGS = (b"hide", b"srch", b"indx", b"totl")
 
@@ -520,7 +513,7 @@ class Inode:
         times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
         self.atime, self.ctime, self.mtime, self.crtime = times
         demand(version == 1 + (len(value) - 144) // 4, f"inode {ino}: version")
-        self.unit_shift, self.checksums = value[3], {}
+        self.unit_shift, self.checksums, self.marked = value[3], {}, []
         demand(value[2] <= 8 and self.unit_shift in (0, 12, 16), f"inode {ino}: checksum fields")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
         demand(self.flags < 512, f"inode {ino}: flags")
@@ -632,13 +625,15 @@ class Files:
         if kind == 8:
             demand(third == 0, "an orphan's key")
             self.orphans.add(second)
+        elif kind == 9:
+            demand(third == 0, "the key of a marked file")
         else:
             demand(kind in (1, 2), f"an index {kind}")
             (self.changes if kind == 1 else self.data_changes).add((second, third))
 
     def take(self, inode, key, value):
         _, ino, kind, second, third, fourth = key
-        demand(fourth == 0 or kind == 2, f"inode {ino}: a part of {key}")
+        demand(fourth == 0 or kind in (2, 8), f"inode {ino}: a part of {key}")
         if kind == 1:
             demand(second == third == 0, f"inode {ino}: key")
             may_be_allocated = inode.kind == REGULAR and self.volume.has_clones
@@ -667,10 +662,12 @@ class Files:
             inode.target.append(value)
         elif kind == 8:
             demand(inode.kind == REGULAR and inode.unit_shift, f"inode {ino}: stray checksums")
-            demand(third == 0 and len(value) in range(4, 513, 4), f"inode {ino}: {key}")
-            sums = struct.unpack(f"<{len(value) // 4}I", value)
-            demand(sums[-1] != ALL_ONES, f"inode {ino}: the end of {key}")
-            inode.checksums.update(it for it in enumerate(sums, second * 128) if it[1] != ALL_ONES)
+            sums = parse_checksums(second, fourth, value, inode.unit_shift)
+            demand(third == 0 and sums, f"inode {ino}: {key}")
+            inode.checksums.update(sums)
+        elif kind == 9:
+            inode.marked = parse_mark(value)
+            demand(inode.kind == REGULAR and second == third == 0 and inode.marked, f"{key}")
         else:
             demand(kind == 7 and third == 0 and len(value) in (17, 20), f"inode {ino}: {key}")
             demand(inode.kind == REGULAR, f"inode {ino}: an extent of no file")
@@ -776,7 +773,7 @@ class Files:
             demand(names == 0, f"directory {inode.ino}: a name")
 
     def content(self, inode):
-        """A file's contents. Holes read as zeros. The checksums in force must match."""
+        """A file's contents. Holes read as zeros. Its checksums must pass."""
         data, units = bytearray(-(-inode.size // BLOCK) * BLOCK), set()
         for last, start, count, flags in inode.extents:
             for number in range(count if start and not flags & ~CLONED else 0):
@@ -784,10 +781,9 @@ class Files:
                 if at < len(data):
                     data[at:at + BLOCK] = self.volume.read(start + number)
                     units.add(at >> inode.unit_shift)
-        data, size = bytes(data[:inode.size]), 1 << inode.unit_shift
-        for unit in units & inode.checksums.keys() if inode.flags & CHECKSUMS else ():
-            found = crc32c(data[unit * size:(unit + 1) * size].ljust(size, b"\0"), ALL_ONES)
-            demand(found ^ ALL_ONES == inode.checksums[unit], f"inode {inode.ino}: unit {unit}")
+        data = bytes(data[:inode.size])
+        if inode.flags & CHECKSUMS:
+            verify_units(inode, data, units)
         return data
 
     def walk(self):

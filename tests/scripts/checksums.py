@@ -72,7 +72,7 @@ def writers() -> None:
             (here.at / name).mkdir()
             run("env", f"THERE={there.at / name}", "sh", "-ec", script, cwd=here.at / name)
             show(name)
-        for step in ["sleep", 40], here.command("scrub", "--data", "--add-idle=30", here.at):
+        for step in ["sleep", 40], here.command("scrub", "--data", here.at):
             run(*step)
             for name in WRITERS:
                 show(name)

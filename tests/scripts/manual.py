@@ -200,7 +200,7 @@ SCENES: dict[str, dict[int, Scene]] = {
     "operate/stopping.md": {0: installed()},
     "operate/upgrade.md": {0: installed()},
     "protect/backup.md": {0: installed("-O snapshots")},
-    "protect/checksums.md": {0: installed(files=FILM), 2: corrupt_marked_blocks},
+    "protect/checksums.md": {0: installed(files=FILM), 1: corrupt_marked_blocks},
     "protect/clones.md": {
         0: installed(files=f"{HOME}; head -c 64M /dev/urandom > /data/template.raw"),
     },

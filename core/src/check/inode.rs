@@ -166,6 +166,7 @@ impl InodeCheck {
                     |it: &Inode| it.kind == FileKind::Regular && it.checksums.unit.is_some();
                 self.require(has_unit, place, log);
             }
+            ItemKey::Mark(_) => self.require_kind(FileKind::Regular, place, log),
             ItemKey::Extent { last, .. } => {
                 self.require_kind(FileKind::Regular, place, log);
                 return self.take_extent(&FileExtent::parse(*last, value).ok()?, place, log);
@@ -173,6 +174,7 @@ impl InodeCheck {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Marked(_)
             | ItemKey::Tag(_)
             | ItemKey::Quota(_) => {}
         }
@@ -255,12 +257,14 @@ impl InodeCheck {
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Marked(_)
             | ItemKey::Tag(_)
             | ItemKey::Quota(_)
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }
             | ItemKey::Checksums { .. }
+            | ItemKey::Mark(_)
             | ItemKey::Extent { .. } => {}
         }
     }

@@ -153,6 +153,7 @@ impl<'m> Items<'m> {
             ItemKey::MetaSeq { seq, ino } => Some((Pair::Meta, [seq.0, ino.0, 0])),
             ItemKey::DataSeq { seq, ino } => Some((Pair::Data, [seq.0, ino.0, 0])),
             ItemKey::Orphan(ino) => Some((Pair::Orphan, [ino.0, 0, 0])),
+            ItemKey::Marked(_) => return,
             ItemKey::Quota(_) | ItemKey::Tag(TagKey::Counter(..)) => {
                 return self.accounts.take_item(&item, value, (at.blkno, key));
             }
@@ -164,6 +165,7 @@ impl<'m> Items<'m> {
             | ItemKey::Backref { .. }
             | ItemKey::Symlink { .. }
             | ItemKey::Checksums { .. }
+            | ItemKey::Mark(_)
             | ItemKey::Extent { .. } => None,
         };
         if let Some((pair, at)) = index {

@@ -59,6 +59,7 @@ mod disks;
 mod last_transfers;
 mod locking;
 pub mod map;
+pub(super) mod marks;
 mod moves;
 mod names;
 mod offline;
@@ -116,6 +117,7 @@ use changes::Changes;
 use checksums::Checksums;
 use declared::Declared;
 use last_transfers::LastTransfers;
+use marks::{KnownBadData, Marks};
 use outrider_hal::Instant;
 use prealloc::Prealloc;
 use prefetch::Walks;
@@ -185,6 +187,8 @@ pub struct Context<'a, 'm> {
     pub has_metadata_quotas: bool,
     /// Likewise for `checksums`. A file's own state applies even before that.
     pub has_checksums: bool,
+    /// Likewise for `overwrite-checksums`. A file's doubts apply even before that.
+    pub has_marks: bool,
     /// Likewise for `clones`. An extent's flag applies even before that.
     pub has_clones: bool,
     /// Likewise for `snapshots`.
@@ -219,6 +223,8 @@ pub enum Wait {
         /// Only file data and the metadata needed to read it, as for fdatasync(2).
         data_only: bool,
     },
+    /// Nothing: the attempt has dropped its edits in order to apply others first.
+    Again,
     /// The end of a batch's copy phase.
     Batch,
     /// A cluster lock; [`LockClient::poll_ready`] returns the task.
@@ -237,6 +243,8 @@ pub enum Wait {
     Account,
     /// The leader's list of snapshots.
     Snapshots,
+    /// The platform's reading of the list of bad data.
+    BadData,
     /// The leader's answer whether cloned blocks are still shared.
     Unshare,
     /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
@@ -311,6 +319,9 @@ pub struct Fs<'m> {
     /// The files that must not be written before a sync.
     pending: Pending,
     checksums: Checksums<'m>,
+    /// The regions that this client may overwrite in place.
+    pub(super) marks: Marks<'m>,
+    pub(super) known_bad_data: KnownBadData,
     /// The bad data that the leader has yet to list.
     pub(super) bad_data: Unreported,
     pub(super) withheld: Withheld,
@@ -344,6 +355,8 @@ impl<'m> Fs<'m> {
             unchanged: Unchanged::carve(arena, limits.inodes.saturating_mul(2))?,
             pending: Pending::default(),
             checksums: Checksums::carve(arena, limits.handles)?,
+            marks: Marks::carve(arena, limits.handles)?,
+            known_bad_data: KnownBadData::default(),
             bad_data: Unreported::default(),
             withheld: Withheld::default(),
             needed_for_data: 0,
@@ -372,6 +385,8 @@ impl<'m> Fs<'m> {
             Purpose::Request => attempt.execute_and_sync(op),
             Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
             Purpose::Confirm(ino) => attempt.is_unlinked(ino).map(|is| Reply::Count(is.into())),
+            Purpose::IndexMark(ino) => attempt.index_mark(ino).map(|()| Reply::Empty),
+            Purpose::FindDoubts(ino) => attempt.find_doubts(ino).map(|()| Reply::Empty),
             Purpose::Release(ino) => attempt.release_preallocation(ino).map(|()| Reply::Empty),
             Purpose::Prefetch(dir) => attempt.prefetch(dir).map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
@@ -453,6 +468,7 @@ impl<'m> Fs<'m> {
 
     fn release_claims(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         self.redirects.cancel(cx.op, cx.blocks);
+        self.abandon_overwrite(task);
         task.checksums.on_unclaimed();
         task.unsharing = Unsharing::default();
         let other = task.other_claim.take().map(|ino| (ino, true));
@@ -522,6 +538,7 @@ impl<'m> Fs<'m> {
         self.checksums.inherit(&earlier.checksums);
         self.bad_data.clone_from(&earlier.bad_data);
         self.withheld.clone_from(&earlier.withheld);
+        self.known_bad_data.clone_from(&earlier.known_bad_data);
     }
 
     /// A limit that was reached since the last call.

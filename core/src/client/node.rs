@@ -115,6 +115,7 @@ mod freeze;
 mod limits;
 mod link;
 mod locks;
+mod marks;
 mod membership;
 mod messages;
 mod names;
@@ -189,6 +190,7 @@ pub struct Mount<'m> {
     actions: ActionQueue<'m>,
     flushes: Flushes,
     initializing: InitializingWrites,
+    mark_periods: marks::MarkPeriods,
     reload: Reload,
     trace: trace::MountTrace,
     /// Attempts on the fast path since the last step.
@@ -242,6 +244,7 @@ impl<'m> Mount<'m> {
             actions: ActionQueue::default(),
             flushes: Flushes::default(),
             initializing: InitializingWrites::default(),
+            mark_periods: marks::MarkPeriods::default(),
             reload: Reload::default(),
             trace: trace::MountTrace::default(),
             fast_streak: 0,
@@ -269,6 +272,29 @@ impl<'m> Mount<'m> {
     /// Fails the reads of the data in these entries, instead of those given before.
     pub fn withhold(&mut self, entries: &BadRanges) {
         self.engine.fs.withheld.entries.clone_from(entries);
+    }
+
+    /// The number of a reading of the list of bad data, which the platform must begin after this
+    /// call, and pass to [`handle_bad_data_list`](Self::handle_bad_data_list).
+    pub fn poll_bad_data_reading(&mut self) -> Option<u64> {
+        self.engine.fs.known_bad_data.poll_reading()
+    }
+
+    /// Ends such a reading. `None` says that it has failed.
+    pub fn handle_bad_data_list(&mut self, number: u64, entries: Option<&BadRanges>) {
+        self.engine.fs.known_bad_data.on_read(number, entries);
+        self.engine.slots.wake(|park| *park == slots::Park::BadData);
+    }
+
+    /// Whether the file's mark is this mount's own, so that its written regions are no doubts.
+    #[must_use]
+    pub fn owns_mark(&self, ino: crate::format::Ino) -> bool {
+        self.engine.fs.marks.contains(ino)
+    }
+
+    /// What has been settled in a file since the last call, for a report.
+    pub fn poll_settled(&mut self) -> Option<crate::client::op::checksums::Settled> {
+        self.engine.fs.poll_settled()
     }
 
     /// Whether the mount executes operations, ignoring the lease.
@@ -370,12 +396,13 @@ impl<'m> Mount<'m> {
         let mount = self.conditions();
         self.retries.step(now, &mut self.engine);
         let mut next = self.step_fills(now);
-        next |= self.revokes.step(now, &mut self.commit, &mut self.engine);
+        next |= self.revokes.step(now, true, &mut self.commit, &mut self.engine);
         next |= self.step_operations(now);
         self.note_quota_root();
         let Mount { engine, link, orphans, commit, syncs, .. } = self;
         next |= self.quotas.step(now, &mut quotas::Borrowed { mount, engine, link, orphans });
         next |= self.declarations.step(now, mount, engine, link);
+        next |= self.mark_periods.step(now, mount, commit, engine);
         next |= commit.step(now, mount, syncs, engine, link);
         next |= syncs.step(now, mount, || commit.dirty_since_ms(now, link), engine, link);
         next |= commit.send(now, mount, engine, link);
@@ -446,7 +473,7 @@ impl<'m> Node<'m> for Mount<'m> {
             next |= self.commit.send(now, self.conditions(), &mut self.engine, &mut self.link);
             if self.link.awaits_releases() {
                 aborts::restart_after_pause(now, &mut self.engine);
-                next |= self.revokes.step(now, &mut self.commit, &mut self.engine);
+                next |= self.revokes.step(now, false, &mut self.commit, &mut self.engine);
             }
         }
         next |= self.link.step_releases(now, &mut self.engine);

@@ -10,6 +10,8 @@
 //! * A checksum is *in force* if its file's checksums are [on](ChecksumState::is_on), and its unit
 //!   has a data block below the file's size. Any other checksum means nothing.
 //! * Only a regular file with a [unit](ChecksumState::unit) has checksum items.
+//! * A *single sum* overrides one checksum of its item, which need not exist. That of a large unit
+//!   can be [split](SplitSum).
 //! * An item is not empty, and its last checksum is not [`NO_CHECKSUM`].
 
 use super::BLOCK_BYTES;
@@ -17,8 +19,8 @@ use super::key::{CHECKSUM_ITEM_UNITS, FileBlock};
 use crate::crc32c::{ZeroRun, update};
 use crate::error::Corruption;
 use core::ops::Range;
-use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
+use zerocopy::{FromBytes, IntoBytes};
 
 /// The units of one item. Its key has the number of its first unit, divided by this.
 pub const ITEM_UNITS: u64 = CHECKSUM_ITEM_UNITS;
@@ -27,8 +29,6 @@ pub const NO_CHECKSUM: u32 = u32::MAX;
 /// The bound of [`ChecksumState::removals`]. A stored file that has reached it may have its
 /// checksums off without an operator's exclusion.
 pub const REMOVALS_MAX: u8 = 8;
-/// The count stops here in later versions, and the file's new data then gets no checksums.
-pub const REMOVALS_OFTEN: u8 = REMOVALS_MAX - 1;
 /// Volumes with this many blocks, 8 TiB, or more give new files large units.
 const LARGE_VOLUME_BLOCKS: u64 = 1 << 31;
 
@@ -110,7 +110,8 @@ pub struct ChecksumState {
     pub is_on: bool,
     /// An operator has turned them off. A directory passes this on to new inodes.
     pub is_excluded: bool,
-    /// The number of syncs that removals of the file's checksums have needed.
+    /// Versions up to 0.6 have counted the removals of the file's checksums here. So if it is not
+    /// zero, the file has gaps.
     pub removals: u8,
     /// The file's unit, or the one that a directory passes on.
     pub unit: Option<Unit>,
@@ -121,12 +122,6 @@ impl ChecksumState {
     #[must_use]
     pub fn on(unit: Unit) -> ChecksumState {
         ChecksumState { is_on: true, is_excluded: false, removals: 0, unit: Some(unit) }
-    }
-
-    /// Whether the file is treated as a database or a virtual disk: see [`REMOVALS_OFTEN`].
-    #[must_use]
-    pub fn is_often_overwritten(self) -> bool {
-        self.removals >= REMOVALS_OFTEN
     }
 
     /// The unit, if the checksums are on.
@@ -158,6 +153,28 @@ impl ChecksumItem {
         Ok(item)
     }
 
+    /// Parses the value of an item, or of the single sum at this position.
+    pub fn parse_part(single: Option<u8>, value: &[u8]) -> Result<ChecksumItem, Corruption> {
+        let mut item = ChecksumItem::EMPTY;
+        item.merge(single, value).map(|()| item)
+    }
+
+    /// Adds the value of the item, or of a single sum. Those must come in the order of their keys.
+    pub fn merge(&mut self, single: Option<u8>, value: &[u8]) -> Result<(), Corruption> {
+        let Some(position) = single else {
+            return ChecksumItem::parse(value).map(|item| *self = item);
+        };
+        let sum = match SplitSum::parse(value) {
+            Some(split) => split.checksum(),
+            None => u32::from_le_bytes(value.try_into().map_err(|_| Corruption::Bounds)?),
+        };
+        match sum {
+            NO_CHECKSUM => return Err(Corruption::Value),
+            sum => self.put(position.into(), Some(sum)),
+        }
+        Ok(())
+    }
+
     /// The value of the item. If that is empty, the item must not exist.
     #[must_use]
     pub fn emit(&self) -> &[u8] {
@@ -177,9 +194,62 @@ impl ChecksumItem {
     }
 }
 
+/// The single sum of a large unit, as the sums of its blocks. Its methods take a block's number in
+/// the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SplitSum([U32; Unit::Large.blocks() as usize]);
+
+impl SplitSum {
+    /// That of a unit without data.
+    pub const ZERO: SplitSum = SplitSum([U32::ZERO; _]);
+
+    /// Parses the value of a single sum, if that is split.
+    #[must_use]
+    pub fn parse(value: &[u8]) -> Option<SplitSum> {
+        FromBytes::read_from_bytes(value).ok().map(SplitSum)
+    }
+
+    /// The value of the single sum.
+    #[must_use]
+    pub fn emit(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
+    /// The checksum of the unit.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        Unit::Large.combine(0, FileBlock(0), &self.0.map(U32::get))
+    }
+
+    /// The sum of a block.
+    #[must_use]
+    pub fn get(&self, block: u64) -> u32 {
+        self.0[(block % Unit::Large.blocks()) as usize].get()
+    }
+
+    /// The same, with the result of `sum` for each of these blocks of the unit.
+    #[must_use]
+    pub fn with(mut self, blocks: Range<u64>, sum: impl Fn(u64) -> u32) -> SplitSum {
+        for block in blocks {
+            self.0[(block % Unit::Large.blocks()) as usize].set(sum(block));
+        }
+        self
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{BLOCK_BYTES, ChecksumItem, Corruption, FileBlock, Unit, block_sum, update};
+    use super::*;
+
+    #[test]
+    fn split_sum_gives_the_checksum_of_its_unit() {
+        let mut unit = [0; 1 << 16];
+        unit[2 * BLOCK_BYTES..][..BLOCK_BYTES].fill(7);
+        let split = SplitSum::ZERO.with(34..35, |_| block_sum(0, &[7; BLOCK_BYTES]));
+        let item = ChecksumItem::parse_part(Some(2), split.emit()).unwrap();
+        assert_eq!(item.get(2), Some(update(0, &unit)));
+        assert_eq!(ChecksumItem::parse_part(Some(2), &[0; 60]), Err(Corruption::Bounds));
+    }
 
     #[test]
     fn append_changes_a_checksum_by_the_sum_of_the_new_bytes() {

@@ -44,6 +44,9 @@ pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
 /// Incompatible feature: holds, which keep snapshots from being deleted. It comes with
 /// [`INCOMPAT_SNAPSHOTS`], and a volume that has those without it gets it at its first hold.
 pub const INCOMPAT_SNAPSHOT_HOLDS: u64 = 1 << 19;
+/// Incompatible feature: overwritten data keeps checksums, because its regions are
+/// [marked](super::marks). It takes effect only with [`INCOMPAT_CHECKSUMS`].
+pub const INCOMPAT_OVERWRITE_CHECKSUMS: u64 = 1 << 20;
 
 /// The features without which a volume is not served. Adding them changes only the super block.
 pub const INCOMPAT_REQUIRED: u64 = INCOMPAT_ACLS
@@ -97,6 +100,12 @@ pub const FEATURES: &[Feature] = &[
         name: "metadata-quotas",
         is_online: true,
         is_default: false,
+    },
+    Feature {
+        bit: INCOMPAT_OVERWRITE_CHECKSUMS,
+        name: "overwrite-checksums",
+        is_online: true,
+        is_default: true,
     },
 ];
 

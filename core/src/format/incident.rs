@@ -33,8 +33,8 @@ record! {
         /// 1: a lost write; 2: lost unsynced changes; 3: a lost journal entry; 4: lost metadata; 5:
         /// errors that a scrub has found; 6: failed I/O on one host's path; 7: a failed call; 8: a
         /// failure of the archiver; 9: any other error; 10: a corrupt health block; 11: corrupt
-        /// snapshots; 12: a failed update of a replica, whose name is the `host`. A reader takes an
-        /// unknown kind for a loss.
+        /// snapshots; 12: a failed update of a replica, whose name is the `host`; 13: data in a
+        /// doubt that has got new checksums. A reader takes an unknown kind for a loss.
         kind: u8,
         /// 1: more files are affected; 2: more hosts are affected.
         flags: u8,
@@ -84,6 +84,8 @@ pub enum IncidentKind {
     CorruptSnapshots = 11,
     /// An update of a replica has failed. The policy decides whether that is a problem.
     ReplicaError = 12,
+    /// Data in a doubt did not match its checksums, and has got new ones.
+    UnconfirmedData = 13,
 }
 
 /// The condition under which `outrider status` shows a fault.
@@ -111,7 +113,7 @@ impl From<IncidentKind> for Condition {
 
 impl IncidentKind {
     /// All kinds, losses first.
-    pub const ALL: [IncidentKind; 12] = [
+    pub const ALL: [IncidentKind; 13] = [
         IncidentKind::LostWrite,
         IncidentKind::LostChanges,
         IncidentKind::LostJournal,
@@ -123,6 +125,7 @@ impl IncidentKind {
         IncidentKind::FailedCall,
         IncidentKind::ArchiverError,
         IncidentKind::ReplicaError,
+        IncidentKind::UnconfirmedData,
         IncidentKind::Error,
     ];
 
@@ -141,6 +144,7 @@ impl IncidentKind {
             IncidentKind::FailedCall => "failed-call",
             IncidentKind::ArchiverError => "archiver-error",
             IncidentKind::ReplicaError => "replica-error",
+            IncidentKind::UnconfirmedData => "unconfirmed-data",
             IncidentKind::Error => "error",
         }
     }
@@ -154,6 +158,7 @@ impl IncidentKind {
                 | IncidentKind::FailedCall
                 | IncidentKind::ArchiverError
                 | IncidentKind::ReplicaError
+                | IncidentKind::UnconfirmedData
                 | IncidentKind::Error
         )
     }

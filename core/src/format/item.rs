@@ -738,6 +738,8 @@ impl<'a> Dirent<'a> {
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }
             | ItemKey::Checksums { .. }
+            | ItemKey::Mark(_)
+            | ItemKey::Marked(_)
             | ItemKey::Extent { .. } => false,
         }
     }

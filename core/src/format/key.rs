@@ -5,6 +5,7 @@
 //! | index by metadata change | 1 | 0 | 1 | seq | ino | 0 |
 //! | index by data change | 1 | 0 | 2 | seq | ino | 0 |
 //! | orphan | 1 | 0 | 8 | ino | 0 | 0 |
+//! | index of marks | 1 | 0 | 9 | ino | 0 | 0 |
 //! | [quota item](super::account) | 1 | 1 | 0 | account | shard | 0 |
 //! | [item of tagged attributes](super::tag_key) | 1 | from 2 on | | | | |
 //! | inode | 3 | ino | 1 | 0 | 0 | 0 |
@@ -15,6 +16,8 @@
 //! | symlink part | 3 | ino | 6 | part | 0 | 0 |
 //! | file extent | 3 | ino | 7 | *last* block | 0 | 0 |
 //! | [checksums](super::checksums) | 3 | ino | 8 | first unit / 128 | 0 | 0 |
+//! | single sum | 3 | ino | 8 | unit / 128 | 0 | unit % 128 + 1 |
+//! | [mark](super::marks) | 3 | ino | 9 | 0 | 0 | 0 |
 //!
 //! Zone 2 (`first` is a client ID) and zone 4 (kind 1: rename) hold no items. Their keys are used
 //! only as lock names.
@@ -136,6 +139,8 @@ pub enum IndexKind {
     DataSeq = 2,
     /// Inodes without links that are still to be deleted.
     Orphan = 8,
+    /// Files that may have a [mark](super::marks).
+    Marked = 9,
 }
 
 impl IndexKind {
@@ -146,6 +151,7 @@ impl IndexKind {
             1 => Some(IndexKind::MetaSeq),
             2 => Some(IndexKind::DataSeq),
             8 => Some(IndexKind::Orphan),
+            9 => Some(IndexKind::Marked),
             _ => None,
         }
     }
@@ -171,6 +177,8 @@ pub enum FsKind {
     Extent = 7,
     /// Checksums of file data.
     Checksums = 8,
+    /// The regions of a file that are being overwritten.
+    Mark = 9,
 }
 
 /// The one kind in [`Zone::Lock`]: the lock that orders renames between directories.
@@ -240,6 +248,12 @@ impl Key {
     #[must_use]
     pub const fn orphan(ino: Ino) -> Key {
         Key::index(IndexKind::Orphan, ino.0, 0)
+    }
+
+    /// The entry by which a file's mark is found after a crash.
+    #[must_use]
+    pub const fn marked(ino: Ino) -> Key {
+        Key::index(IndexKind::Marked, ino.0, 0)
     }
 
     /// A quota item.
@@ -324,6 +338,19 @@ impl Key {
     #[must_use]
     pub const fn checksums(ino: Ino, index: u64) -> Key {
         Key::fs(ino, FsKind::Checksums, index, 0, 0)
+    }
+
+    /// The checksum of one unit, which overrides that in its [item](Self::checksums).
+    #[must_use]
+    pub const fn single_sum(ino: Ino, unit: u64) -> Key {
+        let position = (unit % CHECKSUM_ITEM_UNITS) as u8;
+        Key::fs(ino, FsKind::Checksums, unit / CHECKSUM_ITEM_UNITS, 0, position + 1)
+    }
+
+    /// The file's mark.
+    #[must_use]
+    pub const fn mark(ino: Ino) -> Key {
+        Key::fs(ino, FsKind::Mark, 0, 0, 0)
     }
 
     /// The first key of a client's range in the private zone.
@@ -566,7 +593,13 @@ pub enum ItemKey {
         ino: Ino,
         /// The number of its first unit, divided by [`ITEM_UNITS`](super::checksums::ITEM_UNITS).
         index: u64,
+        /// The position among those units, if this is the *single sum* of only one.
+        single: Option<u8>,
     },
+    /// The regions of a file that are being overwritten, or are in doubt.
+    Mark(Ino),
+    /// A hint that the file has a mark. Either can exist without the other.
+    Marked(Ino),
 }
 
 impl ItemKey {
@@ -584,6 +617,7 @@ impl ItemKey {
                 IndexKind::MetaSeq => ItemKey::MetaSeq { seq: Seq(second), ino: ino(third)? },
                 IndexKind::DataSeq => ItemKey::DataSeq { seq: Seq(second), ino: ino(third)? },
                 IndexKind::Orphan => ItemKey::Orphan(ino(second)?),
+                IndexKind::Marked => ItemKey::Marked(ino(second)?),
             }
         } else if zone == Zone::Fs as u8 {
             let ino_first = ino(first)?;
@@ -600,9 +634,16 @@ impl ItemKey {
                 7 if second <= FileBlock::MAX.0 => {
                     ItemKey::Extent { ino: ino_first, last: FileBlock(second) }
                 }
-                8 if second <= FileBlock::MAX.0 / CHECKSUM_ITEM_UNITS => {
-                    ItemKey::Checksums { ino: ino_first, index: second }
+                8 if second <= FileBlock::MAX.0 / CHECKSUM_ITEM_UNITS
+                    && u64::from(fourth) <= CHECKSUM_ITEM_UNITS =>
+                {
+                    ItemKey::Checksums {
+                        ino: ino_first,
+                        index: second,
+                        single: fourth.checked_sub(1),
+                    }
                 }
+                9 => ItemKey::Mark(ino_first),
                 _ => return Err(Corruption::Value),
             }
         } else {
@@ -627,7 +668,12 @@ impl ItemKey {
             ItemKey::Backref { ino, dir, pos } => Key::backref(ino, dir, pos),
             ItemKey::Symlink { ino, part } => Key::symlink(ino, part),
             ItemKey::Extent { ino, last } => Key::extent(ino, last),
-            ItemKey::Checksums { ino, index } => Key::checksums(ino, index),
+            ItemKey::Checksums { ino, index, single: None } => Key::checksums(ino, index),
+            ItemKey::Checksums { ino, index, single: Some(position) } => {
+                Key::single_sum(ino, index * CHECKSUM_ITEM_UNITS + position as u64)
+            }
+            ItemKey::Mark(ino) => Key::mark(ino),
+            ItemKey::Marked(ino) => Key::marked(ino),
         }
     }
 }

@@ -525,7 +525,10 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
         false => Ok(()),
     };
     match item {
-        ItemKey::MetaSeq { .. } | ItemKey::DataSeq { .. } | ItemKey::Orphan(_) => {
+        ItemKey::MetaSeq { .. }
+        | ItemKey::DataSeq { .. }
+        | ItemKey::Orphan(_)
+        | ItemKey::Marked(_) => {
             parse_empty(bytes)?;
         }
         ItemKey::Quota(key) => drop(QuotaValue::parse(key, bytes)?),
@@ -538,7 +541,10 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
                 return Err(Corruption::Mismatch);
             }
         }
-        ItemKey::Checksums { .. } => _ = super::checksums::ChecksumItem::parse(bytes)?,
+        ItemKey::Checksums { single, .. } => {
+            _ = super::checksums::ChecksumItem::parse_part(single, bytes)?;
+        }
+        ItemKey::Mark(_) => _ = super::marks::Mark::parse(bytes)?,
         ItemKey::Extent { last, .. } => {
             let file = FileExtent::parse(last, bytes)?;
             return Ok(device_extent(&file));

@@ -16,8 +16,9 @@
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::features::{
-    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_IN_ROOT, INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
-    INCOMPAT_REPLICA, INCOMPAT_REQUIRED, INCOMPAT_SETTINGS,
+    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_IN_ROOT, INCOMPAT_METADATA_QUOTAS,
+    INCOMPAT_OVERWRITE_CHECKSUMS, INCOMPAT_QUOTAS, INCOMPAT_REPLICA, INCOMPAT_REQUIRED,
+    INCOMPAT_SETTINGS,
 };
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
@@ -684,6 +685,12 @@ impl Super {
     #[must_use]
     pub fn has_journals(&self) -> bool {
         self.has_feature(INCOMPAT_JOURNALS)
+    }
+
+    /// Whether overwrites are marked, and so keep checksums.
+    #[must_use]
+    pub fn has_marks(&self) -> bool {
+        self.has_checksums() && self.has_feature(INCOMPAT_OVERWRITE_CHECKSUMS)
     }
 
     /// Whether the volume lacks some of [`INCOMPAT_REQUIRED`]. It can then be read, checked and

@@ -132,7 +132,8 @@ pub enum Refused {
 /// Work that a revocation needs from the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Commit the dirty items under the lock, then call [`LockClient::on_durable`].
+    /// Clear the [marks](LockClient::note_marks) and commit the dirty items under the lock, then
+    /// call [`LockClient::on_durable`].
     MakeDurable {
         /// The lock.
         name: LockName,
@@ -233,6 +234,8 @@ struct Lock {
     retries: u8,
     /// It is being released because of [a pause](pauses).
     predates_pause: bool,
+    /// The owner may have items to change before the write mode goes.
+    has_marks: bool,
 }
 
 impl Lock {
@@ -254,6 +257,7 @@ impl Lock {
         retry_at: None,
         retries: 0,
         predates_pause: false,
+        has_marks: false,
     };
 
     /// Whether an operation may use the lock now, ignoring the lease.

@@ -97,8 +97,8 @@ impl LockName {
         matches!(self.zone, Zone::Fs) && self.kind == SINGLE_KIND
     }
 
-    /// Returns the lock that covers the index entries with this seq, or for orphans this inode
-    /// number.
+    /// Returns the lock that covers the index entries with this seq, or for orphans and marks this
+    /// inode number.
     #[must_use]
     pub const fn index(kind: IndexKind, number: u64) -> LockName {
         LockName { zone: Zone::Index, kind: kind as u8, number: number & !(GROUP_KEYS - 1) }
@@ -245,7 +245,8 @@ mod tests {
         let kind = prop_oneof![
             Just(IndexKind::MetaSeq),
             Just(IndexKind::DataSeq),
-            Just(IndexKind::Orphan)
+            Just(IndexKind::Orphan),
+            Just(IndexKind::Marked)
         ];
         let number = prop_oneof![0u64..3000, any::<u64>(), Just(u64::MAX)];
         prop_oneof![

@@ -8,8 +8,10 @@ mod data_cache;
 mod replicas;
 #[macro_use]
 mod paged_reads;
+#[macro_use]
+mod marks;
 
-with_paged_read_mutants! {
+with_mark_mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
     /// An inode's lock is granted while grants of its group still cover it.
@@ -836,16 +838,12 @@ with_paged_read_mutants! {
     RereadUnverified,
     /// A unit loses its checksum unverified when a part of it changes.
     PartialUnitUnverified,
-    /// A corrupt unit loses its checksum together with the units around an overwrite.
-    CorruptUnitUnprotected,
     /// A move or a clone does not verify the units that lose their checksums.
     RemappedUnitUnverified,
     /// A write removes the checksum of a corrupt unit, and then gets no space to reach it.
     ShortWriteUnprotects,
     /// A corrupt unit fails the write-back of its sound neighbours.
     WritebackFailsWhole,
-    /// A write of a guest leaves the checksum of a unit whose hole it fills.
-    DiskWriteKeepsChecksum,
     /// A mount reports no bad data to the leader.
     BadDataNotReported,
     /// A leader begins with an empty list of bad data.

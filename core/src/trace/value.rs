@@ -80,6 +80,7 @@ fields! {
         Scope::Index(IndexKind::MetaSeq, number) => Value::Pair("meta_seq", number),
         Scope::Index(IndexKind::DataSeq, number) => Value::Pair("data_seq", number),
         Scope::Index(IndexKind::Orphan, number) => Value::Pair("orphans", number),
+        Scope::Index(IndexKind::Marked, number) => Value::Pair("marks", number),
         Scope::Private(client) => Value::Pair("private", client.0),
         Scope::Tags => Value::Word("tags"),
         Scope::Rename => Value::Word("rename"),

@@ -4,7 +4,8 @@ use crate::call::emit_checksums;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 use outrider_core::client::op::checksums::{
-    CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumOp, ChecksumRecord, PIECE_CLONED, PieceRecord,
+    CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumOp, ChecksumRecord, PIECE_CLONED,
+    PieceRecord,
 };
 use outrider_core::format::Ino;
 use std::ops::Range;
@@ -28,6 +29,9 @@ pub struct Checksums {
     pub is_on: bool,
     /// An operator has turned them off.
     pub is_excluded: bool,
+    /// A crash or a failed write has left regions in which a mismatch proves nothing. Adding ends
+    /// that.
+    pub has_doubts: bool,
     /// Bytes of data that have a checksum.
     pub protected: u64,
     /// Bytes of data that have none. Holes and offline data count as neither.
@@ -65,8 +69,9 @@ impl Piece {
 
 impl Volume {
     /// Applies an action to the start of a range. Repeat it from [`Checksums::next`] for the rest.
-    /// An fsync on this mount makes the changes durable. Adding gives [`Error::Busy`] while a host
-    /// locks or exports the file, and [`Error::NotSupported`] without the feature `checksums`.
+    /// An fsync on this mount makes the changes durable. Adding gives [`Error::Busy`] while a
+    /// failed host may still write the file, and [`Error::NotSupported`] without the feature
+    /// `checksums`.
     pub fn checksums(
         &self,
         ino: Ino,
@@ -115,6 +120,7 @@ impl Volume {
             unit: Unit::of_bytes(record.unit_bytes.get().into()),
             is_on: record.flags.get() & CHECKSUMS_ON != 0,
             is_excluded: record.flags.get() & CHECKSUMS_EXCLUDED != 0,
+            has_doubts: record.flags.get() & CHECKSUMS_DOUBTED != 0,
             protected: record.protected.get(),
             unprotected: record.unprotected.get(),
             added: record.added.get(),

@@ -32,6 +32,7 @@ pub(crate) struct Found {
     pub(crate) protected: u64,
     pub(crate) unprotected: u64,
     pub(crate) added: u64,
+    pub(crate) has_doubts: bool,
     /// In order, with adjacent ranges merged.
     pub(crate) corrupt: Vec<Range<u64>>,
     pub(crate) unreadable: Vec<Range<u64>>,
@@ -53,6 +54,7 @@ impl Found {
     /// Adds a later part of the same file.
     fn append(&mut self, later: Found) {
         self.add_counts(&later);
+        self.has_doubts |= later.has_doubts;
         self.digest = self.digest.wrapping_add(later.digest);
         for (all, new) in
             [(&mut self.corrupt, later.corrupt), (&mut self.unreadable, later.unreadable)]
@@ -108,7 +110,8 @@ impl Files {
             .map(|()| found.protected > 0 && found.unprotected == 0)
     }
 
-    /// With `idle_s`, this skips an inode that is excluded, is locked, or has changed in that time.
+    /// With `idle_s`, this skips an inode that is excluded, is retained, or has changed in that
+    /// time.
     pub(crate) fn add(
         &self,
         ino: Ino,
@@ -126,7 +129,8 @@ impl Files {
             false => self.walk(ino, 0..old.size, Show, found)?,
         }
         let is_off = if stat.kind == FileKind::Directory { old.is_excluded } else { !old.is_on };
-        if is_skipped || !found.is_sound() || !(is_off || changes_unit || found.unprotected > 0) {
+        let has_work = is_off || changes_unit || old.has_doubts || found.unprotected > 0;
+        if is_skipped || !found.is_sound() || !has_work {
             return Ok(());
         }
         let (action, mut new) = (Add { unit, includes: idle_s.is_none() }, Found::default());
@@ -135,6 +139,7 @@ impl Files {
         if new.added > 0 {
             *found = Found { unprotected, ..new };
         }
+        found.has_doubts = old.has_doubts && result.is_err();
         result.or_else(|error| idle_s.filter(|_| error == Error::Busy).map(drop).ok_or(error))
     }
 
@@ -175,10 +180,18 @@ impl Files {
         found: &mut Found,
     ) -> Result<Checksums> {
         let mut reply = self.volume.checksums(ino, bytes, action)?;
-        let Checksums { protected, unprotected, added, .. } = reply;
+        let Checksums { protected, unprotected, added, has_doubts, .. } = reply;
         let corrupt = std::mem::take(&mut reply.corrupt);
         let (unreadable, digest) = (Vec::new(), digests::sum(&reply.pieces));
-        found.append(Found { protected, unprotected, added, corrupt, unreadable, digest });
+        found.append(Found {
+            protected,
+            unprotected,
+            added,
+            has_doubts,
+            corrupt,
+            unreadable,
+            digest,
+        });
         let read = if action == Verify { protected } else { added }.next_multiple_of(BLOCK_BYTES);
         self.bytes_read.fetch_add(read, Ordering::Relaxed);
         let pause = self.rate.map(|rate| locked(&self.pace).take(Instant::now(), read, rate));

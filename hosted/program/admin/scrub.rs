@@ -21,7 +21,7 @@ pub(crate) struct Request {
     pub(crate) rate: NonZeroU64,
     /// The first inode number.
     pub(crate) from: Option<u64>,
-    /// Files that have been idle for this many seconds get checksums.
+    /// Only files that have been idle for this many seconds get checksums.
     pub(crate) add_idle: Option<u32>,
     /// The command scrubs each mounted volume, so one without checksums is no error.
     pub(crate) all: bool,

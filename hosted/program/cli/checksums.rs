@@ -31,17 +31,17 @@ pub(crate) struct Options {
 enum Action {
     /// Show how much of a file's data has checksums.
     ///
-    /// The state is on, none (until they are added), off, or default
-    /// for a directory that is not off. Holes and offline data are not counted.
+    /// The state is on, doubted (for a while after a crash), none (until they are added), off, or
+    /// default for a directory that is not off. Holes and offline data are not counted.
     /// With -r, it lists each file and directory, and the totals.
     Show(Selection),
     /// Compute the missing checksums from the data as it is now, and undo off.
     ///
-    /// A file that any host has locked or exported fails, and the others are still done.
+    /// This also ends the doubts that a crash has left.
     /// A file that outrider bad-data lists is verified first. If it is still bad, it is left as it
     /// is, and the exit code has bit 4 set.
     Add {
-        /// Skip the files that have changed in this time, such as 7d, are locked, or are off.
+        /// Skip the files that have changed in this time, such as 7d, or are off.
         #[arg(long, value_name = "SECONDS", value_parser = outrider_hosted::duration::seconds)]
         idle: Option<u32>,
         /// Let one checksum cover 4K or 64K. A directory passes that on to new files. A file is

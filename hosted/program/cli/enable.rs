@@ -7,7 +7,9 @@ use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
-use outrider_core::format::features::{Feature, INCOMPAT_CHECKSUMS, INCOMPAT_QUOTAS};
+use outrider_core::format::features::{
+    Feature, INCOMPAT_CHECKSUMS, INCOMPAT_OVERWRITE_CHECKSUMS, INCOMPAT_QUOTAS,
+};
 use outrider_util::command;
 use serde_json::json;
 use std::path::PathBuf;
@@ -22,7 +24,8 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The feature: quotas, clones, snapshots, wire-encryption, checksums or metadata-quotas.
+    /// The feature: quotas, clones, snapshots, wire-encryption, checksums, overwrite-checksums or
+    /// metadata-quotas.
     #[arg(value_parser = features::parse)]
     feature: Feature,
     /// A path in a mount, or the block device or image file of a volume with a running server.
@@ -63,7 +66,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     let note = match new {
         _ if new & INCOMPAT_QUOTAS != 0 => "; outrider quota scan counts the existing files",
-        INCOMPAT_CHECKSUMS => "; outrider checksums add -r protects the existing files",
+        _ if new & INCOMPAT_CHECKSUMS != 0 => {
+            "; outrider checksums add -r protects the existing files"
+        }
+        _ if new & INCOMPAT_OVERWRITE_CHECKSUMS != 0 => {
+            "; the next outrider scrub --data protects the data that was overwritten before"
+        }
         _ => "",
     };
     let text = match new {

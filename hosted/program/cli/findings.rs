@@ -114,7 +114,7 @@ const fn wrong(wrong: &Problem) -> &'static str {
     match wrong {
         Problem::Corrupt(what) => corruption_name(*what),
         Problem::Io(IoError::OutOfRange) => "out-of-range",
-        Problem::Io(IoError::Device | IoError::Unsupported) => "io",
+        Problem::Io(IoError::Device | IoError::Mismatch | IoError::Unsupported) => "io",
         Problem::Count { .. } => "count",
     }
 }
@@ -123,7 +123,9 @@ const fn wrong(wrong: &Problem) -> &'static str {
 fn item(key: &Key) -> String {
     match ItemKey::parse(key) {
         Err(_) => "invalid key".to_owned(),
-        Ok(ItemKey::Inode(ino) | ItemKey::Orphan(ino)) => format!("inode {ino}"),
+        Ok(
+            ItemKey::Inode(ino) | ItemKey::Orphan(ino) | ItemKey::Mark(ino) | ItemKey::Marked(ino),
+        ) => format!("inode {ino}"),
         Ok(
             ItemKey::MetaSeq { ino, .. }
             | ItemKey::DataSeq { ino, .. }

@@ -52,13 +52,15 @@ pub(crate) struct Options {
     /// Read at most SIZE bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_rate)]
     rate: NonZeroU64,
-    /// Also verify file data. With --all, only on the volumes that have checksums.
+    /// Also verify file data, and add its missing checksums. With --all, only on the volumes that
+    /// have checksums.
     #[arg(long)]
     data: bool,
     /// Verify only the files from this inode number on.
     #[arg(long, value_name = "INO", requires = "data", conflicts_with_all = ["all", "min_age"])]
     from: Option<u64>,
-    /// Also do what outrider checksums add --idle does, if the mount is writable and has space.
+    /// Add checksums only to files that have not changed in this time. A volume without the feature
+    /// overwrite-checksums gets them only with this option.
     #[arg(long, value_name = "SECONDS", requires = "data")]
     #[arg(value_parser = outrider_hosted::duration::seconds)]
     add_idle: Option<u32>,

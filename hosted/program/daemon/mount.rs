@@ -197,8 +197,9 @@ pub(crate) fn run_checked(
     let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
     let mut syncs = SyncQueue::new(syncs, timeout);
     syncs.inherit(pump.node_mut(), inheritance.inherited.sync_fails);
-    let mut driver =
-        MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
+    let (ask_for_list, list_readings) = std::sync::mpsc::channel();
+    let timeout = config.no_server_timeout();
+    let mut driver = MountDriver::new(Arc::clone(&shared), watchdog, syncs, timeout, ask_for_list);
     if !options.serverless {
         let barrier = pump.device_mut().barrier();
         let start = || start_keeper(device, config.volume, Duty::Mount, barrier, &node_waker);
@@ -219,6 +220,11 @@ pub(crate) fn run_checked(
         let update = move |entries: &_| node.with(|client, _| client.withhold(entries));
         super::withheld::follow(device, update).map_err(failed)?;
     }
+    let asker = node.clone();
+    let answer = move |number, entries: Option<&_>| {
+        asker.with(|client, _| client.handle_bad_data_list(number, entries));
+    };
+    super::bad_data_list::serve(device, list_readings, answer).map_err(failed)?;
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     requests.fail_offline(config.options.fails_offline);
     requests.clone_copies(config.options.clones_copies);

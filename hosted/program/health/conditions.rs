@@ -376,6 +376,15 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: Always(incidents::calls_failing),
     },
     Condition {
+        name: "data-unconfirmed",
+        severity: Severity::Degraded,
+        summary: "Within 10 minutes, overwrites that a crash interrupted have got new checksums.",
+        remedy: "Check the files if the device is suspect. \
+                 `outrider incidents accept` ends the wait.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(incidents::data_unconfirmed),
+    },
+    Condition {
         name: "node-error",
         severity: Severity::Degraded,
         summary: "Within 10 minutes, a node has logged an error that has no other condition.",

@@ -67,6 +67,7 @@ pub(crate) fn condition_name(kind: Option<IncidentKind>) -> &'static str {
         Some(IncidentKind::FailedCall) => "calls-failing",
         Some(IncidentKind::ArchiverError) => "archiver-failing",
         Some(IncidentKind::ReplicaError) => "replica-behind",
+        Some(IncidentKind::UnconfirmedData) => "data-unconfirmed",
         Some(IncidentKind::Error) => "node-error",
     }
 }
@@ -101,6 +102,9 @@ fn describe(incident: &Incident, seen: &Observations<'_>) -> String {
         Some(IncidentKind::FailedCall) => ("has failed calls with EIO", "call"),
         Some(IncidentKind::ArchiverError) => ("has an archiver that cannot work", "report"),
         Some(IncidentKind::ReplicaError) => ("has failed an update", "time"),
+        Some(IncidentKind::UnconfirmedData) => {
+            ("has given interrupted overwrites new checksums", "range")
+        }
         Some(IncidentKind::Error) => ("has logged an error", "error"),
         Some(
             IncidentKind::LostMetadata
@@ -211,6 +215,12 @@ pub(super) fn calls_failing(seen: &Observations<'_>) -> Vec<String> {
 /// The archivers that cannot work.
 pub(super) fn archiver_failing(seen: &Observations<'_>) -> Vec<String> {
     problems(seen, &[Some(IncidentKind::ArchiverError)], "see `outrider archive status`")
+}
+
+/// The data that has been taken on trust after a crash or a failed write.
+pub(super) fn data_unconfirmed(seen: &Observations<'_>) -> Vec<String> {
+    let remedy = "that is usual after a crash; if the device is suspect too, check those files";
+    problems(seen, &[Some(IncidentKind::UnconfirmedData)], remedy)
 }
 
 /// The errors that have no condition of their own.

@@ -2,9 +2,9 @@
 
 use crate::failure::Failure;
 use outrider_core::format::features::{
-    CONVERSION_ADVICE, FEATURES, Feature, IMPLIED, INCOMPAT_CLONES, INCOMPAT_DEFAULT,
-    INCOMPAT_METADATA_QUOTAS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_REQUIRED,
-    INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
+    CONVERSION_ADVICE, FEATURES, Feature, IMPLIED, INCOMPAT_CHECKSUMS, INCOMPAT_CLONES,
+    INCOMPAT_DEFAULT, INCOMPAT_METADATA_QUOTAS, INCOMPAT_ONLINE, INCOMPAT_OVERWRITE_CHECKSUMS,
+    INCOMPAT_QUOTAS, INCOMPAT_REQUIRED, INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
 };
 use outrider_core::format::super_block::Super;
 use outrider_util::command;
@@ -74,20 +74,25 @@ pub(crate) fn describe(incompat: u64) -> String {
 /// Parses the name of a feature, or of a set. Its `bit` includes the features that it needs.
 pub(crate) fn parse(name: &str) -> Result<Feature, String> {
     let feature = find(name)?;
-    let needed = if feature.bit == INCOMPAT_SNAPSHOTS { INCOMPAT_CLONES } else { 0 };
+    let needed = match feature.bit {
+        INCOMPAT_SNAPSHOTS => INCOMPAT_CLONES,
+        INCOMPAT_OVERWRITE_CHECKSUMS => INCOMPAT_CHECKSUMS,
+        _ => 0,
+    };
     Ok(Feature { bit: feature.bit | needed, ..feature })
 }
 
 /// The features to add for a request of `wanted`, on a volume that has `present`.
 ///
 /// New quotas come with `metadata-quotas`, because without it one user can fill the volume. New
-/// snapshots come with holds. A volume that has either already stays as it is, so that a repeated
-/// command changes nothing.
+/// snapshots come with holds, and new checksums with `overwrite-checksums`. A volume that has any
+/// of those already stays as it is, so that a repeated command changes nothing.
 pub(crate) fn with_implied(wanted: u64, present: u64) -> u64 {
     let implied = |by: u64, bit: u64| if wanted & !present & by != 0 { bit } else { 0 };
     wanted
         | implied(INCOMPAT_QUOTAS, INCOMPAT_METADATA_QUOTAS)
         | implied(INCOMPAT_SNAPSHOTS, INCOMPAT_SNAPSHOT_HOLDS)
+        | implied(INCOMPAT_CHECKSUMS, INCOMPAT_OVERWRITE_CHECKSUMS)
 }
 
 fn find(name: &str) -> Result<Feature, String> {
@@ -127,6 +132,9 @@ impl Choice {
             }
             Choice::Without(bit @ (INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS)) => {
                 features & !(bit | INCOMPAT_SNAPSHOTS | INCOMPAT_SNAPSHOT_HOLDS)
+            }
+            Choice::Without(INCOMPAT_CHECKSUMS) => {
+                features & !(INCOMPAT_CHECKSUMS | INCOMPAT_OVERWRITE_CHECKSUMS)
             }
             Choice::Without(bits) => features & !bits,
         }
@@ -187,7 +195,8 @@ mod tests {
     fn whole_set_is_shown_by_its_name() {
         assert_eq!(
             summary(INCOMPAT_KNOWN),
-            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas"
+            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas,\
+             overwrite-checksums"
         );
         assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
         assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);

@@ -95,6 +95,8 @@ pub struct BlockRead {
     pub bytes: usize,
     /// Whether it has a checksum, if the mount has that item in its cache.
     pub is_protected: Option<bool>,
+    /// It may lie in a doubt, where corruption is accepted.
+    pub may_be_in_doubt: bool,
     /// Why it is read.
     pub purpose: Purpose,
 }
@@ -185,6 +187,7 @@ impl State {
     /// Whether the mounts would have to detect a flaw that arose in this byte now.
     fn is_detectable(&self, read: &BlockRead, byte: usize) -> bool {
         read.is_protected == Some(true)
+            && !read.may_be_in_doubt
             && self.is_sure(read.call.host)
             && !self.is_excused(read.ino, read.at + byte as u64)
             && self.calls.values().all(|call| !call.verified.contains(&read.blkno))
@@ -257,7 +260,7 @@ impl State {
         let debts = &mut self.flaws.get_mut(&id)?.debts;
         let is_for_read = |debt: &Debt| debt.ino == read.ino && debt.at == read.at;
 
-        if !is_sure || byte >= read.bytes {
+        if !is_sure || read.may_be_in_doubt || byte >= read.bytes {
             debts.retain(|debt| !is_for_read(debt));
             return None;
         }

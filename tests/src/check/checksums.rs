@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * Every checksum in force matches the disk, in every state that a crash can leave.
+//! * Every checksum in force matches the disk, in every state that a crash can leave, unless an
+//!   overwrite under a mark can have changed its unit.
 //! * No mount reports a mismatch.
 
 use super::Checker;
@@ -14,8 +15,10 @@ use crate::sim::time::{SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::item::{FileExtent, Inode, Mapping, Written};
+use outrider_core::format::checksums::SplitSum;
+use outrider_core::format::item::{FileExtent, Inode, Mapping};
 use outrider_core::format::key::{FileBlock, ItemKey, Key};
+use outrider_core::format::marks::Mark;
 use outrider_core::format::super_block::Super;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -28,7 +31,7 @@ pub fn scrub(image: &DiskImage, volume: &Super) -> Result<u64, String> {
     }
     let (items, mut verified) = (recovered_items(image, &volume)?, 0);
     for (key, sums) in &items {
-        let Ok(ItemKey::Checksums { ino, index }) = ItemKey::parse(key) else { continue };
+        let Ok(ItemKey::Checksums { ino, index, single }) = ItemKey::parse(key) else { continue };
         let inode = items.get(&Key::inode(ino)).and_then(|value| Inode::parse(value).ok());
         let inode = inode.ok_or_else(|| format!("{key} has no inode"))?;
         let Some(unit) = inode.checksums.active_unit() else { continue };
@@ -37,18 +40,31 @@ pub fn scrub(image: &DiskImage, volume: &Super) -> Result<u64, String> {
             let keys = Key::extent(ino, FileBlock(block))..=Key::extent(ino, FileBlock::MAX);
             let (key, value) = items.range(keys).next()?;
             let extent = FileExtent::parse(FileBlock(key.second), value).ok()?;
-            let Mapping::Data(Written { at, .. }) = extent.mapping else { return None };
-            let data = image.block(at.0 + block.checked_sub(extent.first().0)?);
-            Some(&data.0[..bytes.min(BLOCK) as usize])
+            let Mapping::Data(written) = extent.mapping else { return None };
+            let data = image.block(written.at.0 + block.checked_sub(extent.first().0)?);
+            Some((&data.0[..bytes.min(BLOCK) as usize], written))
         };
-        for (number, sum) in (index * 128..).zip(sums.chunks(4)).filter(|(_, it)| *it != [255; 4]) {
-            let (mut bytes, mut has_data) = (vec![0; unit.bytes() as usize], false);
-            for (block, room) in (number * unit.blocks()..).zip(bytes.chunks_mut(BLOCK_BYTES)) {
-                let data = data_of(block).unwrap_or_default();
-                room[..data.len()].copy_from_slice(data);
-                has_data |= !data.is_empty();
+        let mark = items.get(&Key::mark(ino)).map(|value| Mark::parse(value)).transpose();
+        let mark = mark
+            .map_err(|error| format!("the mark of inode {ino}: {error:?}"))?
+            .map(Mark::abandoned);
+        let split = SplitSum::parse(sums).filter(|_| single.is_some());
+        let of_split = split.map(|split| split.checksum().to_le_bytes());
+        let sums = of_split.as_ref().map_or(*sums, |sum| sum);
+        let first = index * 128 + u64::from(single.unwrap_or(0));
+        for (number, sum) in (first..).zip(sums.chunks(4)).filter(|(_, it)| *it != [255; 4]) {
+            if single.is_none() && items.contains_key(&Key::single_sum(ino, number)) {
+                continue;
             }
-            if has_data && (!crc32c::crc32c_append(!0, &bytes)).to_le_bytes() != sum {
+            let (mut bytes, mut has_data) = (vec![0; unit.bytes() as usize], false);
+            let mut is_marked = false;
+            for (block, room) in (number * unit.blocks()..).zip(bytes.chunks_mut(BLOCK_BYTES)) {
+                let Some((data, written)) = data_of(block) else { continue };
+                room[..data.len()].copy_from_slice(data);
+                has_data = true;
+                is_marked |= mark.is_some_and(|mark| mark.excuses(block * BLOCK, written));
+            }
+            if has_data && !is_marked && (!crc32c::crc32c_append(!0, &bytes)).to_le_bytes() != sum {
                 return Err(format!(
                     "unit {number} of inode {ino} has a wrong checksum: {inode:?}"
                 ));

@@ -3,9 +3,9 @@
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
-    courtesy, failed_calls, freezes, handovers, incidents, journals, offline, orphans, quotas,
-    reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged,
-    upgrades, waiters, write_conditions, write_errors,
+    courtesy, failed_calls, freezes, handovers, incidents, journals, marks, offline, orphans,
+    quotas, reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble,
+    unchanged, upgrades, waiters, write_conditions, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -122,14 +122,33 @@ pub fn detector(mutant: Mutant) -> Detector {
         | OffNotPending
         | LoggedItemTakenForNew
         | OldChecksumRevived => Script(checksums::POWER_CUTS),
+        WriteBeforeMark | MarkMissesLastRegion | MarkTakenForNew | UnwriteUnmarked
+        | CutUnitNotPending => Script(marks::POWER_CUTS),
+        MarkAwaitedOnce => Script(marks::NO_SYNC),
+        GrowthWidensDurable => Script(marks::GROWTH),
+        MarkClearedUnderWrite => Script(marks::SLOW_WRITE),
+        WriteListedNarrow | VerifiedBesideWrite => Script(marks::GUEST),
+        MarkOutlivesLock | MarkOutlivesFreeze => Script(marks::CLEARED),
+        OwnMarkExcuses | RestUnverified | ListedUnitExcused => Script(marks::ROT),
+        RefusedMergeDoubts => Script(marks::REFUSED),
+        ClonedExtentExcused => Script(marks::CLONED_EXTENT),
+        CloneEndsSourceDoubt => Script(marks::FAILED_WRITE),
+        HealedBlockStaysListed => Script(marks::HEALED),
+        SettledDespiteUnlistedData => Script(marks::UNLISTED),
+        OldExtentExcused => Script(marks::OLD_EXTENT),
+        UnfinishedWriteTrusted | MergeIgnoresDoubt | CloneDropsDoubt => Script(marks::FAILED_WRITE),
+        LostWriteUnmarked | ExposedLossCommitted => Script(marks::LOST_WRITE),
+        SettlingPassesNewDoubt => Script(marks::SETTLING),
+        SettledWhileRetained => Script(marks::CRASH),
+        SingleOutlivesItem => Script(marks::SINGLES),
+        PutLeavesNoTombstone => Core("put_without_tombstone_caught"),
+        SplitReadUnverified => Script(marks::SPLITS),
+        FreezeClearsAwaitedMark => Seed(&mount::SCENARIO, 101),
         PatchDividesUnit => Script(checksums::FRAGMENTED),
         AppendRemovesChecksum | ReadUnverified | RereadUnverified => Script(checksums::ROT),
-        PartialUnitUnverified | CorruptUnitUnprotected | RemappedUnitUnverified => {
-            Script(bad_data::STAYS_DETECTED)
-        }
+        PartialUnitUnverified | RemappedUnitUnverified => Script(bad_data::STAYS_DETECTED),
         OldBytesUnverified | CopyOutlivesChecksum => Script(bad_copies::WRONG_COPY),
         RemovalUnannounced | FailedWriteUnreported => Script(bad_copies::ON_OTHER_HOST),
-        PieceCachedBesideWrite => Script(bad_copies::BESIDE_WRITE),
         CachedCopyVouches => Script(bad_copies::SOUND_COPY),
         AddedFromOneRead => Script(bad_copies::ADDED),
         LastUnitUnverified => Script(bad_data::LAST_UNIT),
@@ -138,7 +157,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         RestartKeepsBuffer => Script(clones::failures::READS_EVICTED),
         ShortWriteUnprotects => Script(bad_data::NO_SPACE),
         WritebackFailsWhole => Script(bad_data::WRITEBACK),
-        DiskWriteKeepsChecksum => Script(bad_data::GUEST),
         BadDataNotReported | BadDataListNotLoaded | OlderBadDataListKept => {
             Script(bad_data::LISTED)
         }

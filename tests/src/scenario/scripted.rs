@@ -27,6 +27,7 @@ pub mod handovers;
 pub mod incidents;
 pub mod journals;
 mod kernel_cache;
+pub mod marks;
 pub mod offline;
 pub mod orphans;
 pub mod owners;
@@ -186,11 +187,31 @@ pub const ALL: &[Script] = &[
     checksums::MARGIN,
     checksums::ADDED,
     checksums::STAGED,
-    checksums::DATABASE,
+    checksums::GAPS,
     checksums::FULL,
+    marks::POWER_CUTS,
+    marks::NO_SYNC,
+    marks::GROWTH,
+    marks::SLOW_WRITE,
+    marks::GUEST,
+    marks::CLEARED,
+    marks::ROT,
+    marks::REFUSED,
+    marks::OLD_EXTENT,
+    marks::FAILED_WRITE,
+    marks::LOST_WRITE,
+    marks::SETTLING,
+    marks::CRASH,
+    marks::RANDOM,
+    marks::SINGLES,
+    marks::CLONED_EXTENT,
+    marks::HEALED,
+    marks::HEALED_IN_PIECES,
+    marks::UNLISTED,
+    marks::SPLITS,
+    marks::FREEZE,
     bad_copies::WRONG_COPY,
     bad_copies::ON_OTHER_HOST,
-    bad_copies::BESIDE_WRITE,
     bad_copies::SOUND_COPY,
     bad_copies::ADDED,
     bad_data::STAYS_DETECTED,
@@ -202,7 +223,6 @@ pub const ALL: &[Script] = &[
     bad_data::GUEST,
     bad_data::NO_SPACE,
     bad_data::WRITEBACK,
-    bad_data::BAD_MARGIN,
     bad_data::LISTED,
     bad_data::UNREADABLE,
     bad_blocks::LOSS_REMEMBERED,
@@ -218,8 +238,6 @@ pub const ALL: &[Script] = &[
     clones::NEIGHBOURS,
     clones::ageing::UNSHARED,
     clones::ageing::FIRST_OVERWRITE,
-    clones::ageing::SCATTERED,
-    clones::ageing::TRAILER,
     clones::ageing::LONG_REMOVAL,
     clones::ageing::UNLINKED_IN_PAUSE,
     clones::ageing::EARLIER_TRUNCATION,

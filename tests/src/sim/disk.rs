@@ -358,8 +358,20 @@ impl Disk {
     /// Whether a write of this host's node is in flight.
     #[must_use]
     pub fn is_writing(&self, host: HostId) -> bool {
+        self.writes_of(host).next().is_some()
+    }
+
+    /// Whether one of those has a block that begins with these bytes.
+    #[must_use]
+    pub fn is_writing_bytes(&self, host: HostId, bytes: &[u8]) -> bool {
+        self.writes_of(host).any(|flying| {
+            matches!(&flying.command, Command::Write(_, data) if data.0.starts_with(bytes))
+        })
+    }
+
+    fn writes_of(&self, host: HostId) -> impl Iterator<Item = &InFlight> {
         let owner = self.owner(host);
-        self.requests.values().any(|flying| {
+        self.requests.values().filter(move |flying| {
             let writes = flying.command.writes() && !flying.landed;
             writes && flying.owner == owner && !flying.orphan
         })

@@ -27,6 +27,7 @@ use outrider_core::client::op::{
     Answer, Caller, KernelCheck, Op, OpBuffer, OpError, Question, Reply, ReplyTtl, Request,
     RequestId, Resume, Verdict, WriteAt,
 };
+use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::{ClientInfo, TrimRequest};
@@ -66,6 +67,7 @@ pub const TIMING: MountTiming = MountTiming {
     lease: Duration::from_secs(4),
     renew: Duration::from_secs(1),
     orphan_scan: Duration::from_secs(10),
+    mark_period: Duration::from_secs(3),
     ..MountTiming::NORMAL
 };
 
@@ -138,6 +140,8 @@ pub struct Platform {
     pub has_lost_overwrite: bool,
     /// The checksum mismatches that its mounts have logged, and that no bad read explains.
     pub mismatches: u32,
+    /// What a reading of the list of bad data returns.
+    pub bad_data_list: BadRanges,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
     /// The limits of its buffers and queues.
@@ -212,6 +216,7 @@ impl Platform {
             retry_limit: RETRY_LIMIT,
             has_lost_overwrite: false,
             mismatches: 0,
+            bad_data_list: BadRanges::default(),
             blocked: VecDeque::new(),
             resources: Resources::AMPLE,
             shortages: 0,
@@ -258,6 +263,8 @@ impl Platform {
             checksum_policy: ChecksumPolicy {
                 skips_verification: false,
                 unit: (nonce[0] % 2 == 1).then_some(Unit::Large),
+                prefers_singles: nonce[1] % 4 != 0,
+                region_shift: Some(Unit::Large as u8),
             },
             discard_unit: DiscardUnit::BLOCK,
         }
@@ -492,6 +499,10 @@ impl Platform {
         self.take_invalidations();
         if let Some(mismatch) = self.mount.poll_mismatch() {
             self.mismatches += u32::from(!self.is_explained(&mismatch));
+        }
+        if let Some(number) = self.mount.poll_bad_data_reading() {
+            self.mount.handle_bad_data_list(number, Some(&self.bad_data_list));
+            any = true;
         }
         self.has_stale_pages |= self.mount.poll_stale_pages();
         any

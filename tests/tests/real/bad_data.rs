@@ -93,19 +93,32 @@ fn file_that_a_read_only_mount_has_met_stays_listed_after_a_repair() {
 #[test]
 fn file_is_listed_until_it_is_deleted_replaced_verified_or_accepted() {
     let Some(site) = Site::new(&[]) else { return };
-    let overwrite = "dd if=good of=two/bad bs=1M conv=notrunc";
-    // Without room for new blocks, an overwrite goes to the listed ones.
-    let fill = "fallocate -l $(($(df -B1 --output=avail two | tail -1) - (8 << 20))) two/filler";
-    let in_place = format!("{fill}; sync two/filler; {overwrite}; rm two/filler");
-    let stays = "$O checksums add two/bad; $O scrub --data two; $O bad-data list two | grep /bad";
-    for remedy in [
+    let remedies = [
         "rm one/bad",
         "cp good one/bad",
-        &format!("{overwrite}; $O bad-data verify two"),
-        &format!("{in_place}; {stays}; $O bad-data verify two"),
+        &format!("{OVERWRITE}; $O bad-data verify two"),
+        &format!("{OVERWRITE}; $O scrub --data two"),
         "$O bad-data accept volume $(stat -c %i one/bad)",
         "$O checksums off one/bad",
-    ] {
+    ];
+    require_cures(&site, &remedies);
+    site.fails("$O bad-data accept one 5", "inode 5 is not listed");
+    site.finish();
+}
+
+#[test]
+fn file_that_an_overwrite_leaves_without_checksums_is_listed_until_it_is_verified() {
+    let Some(site) = Site::new(&["-O", "^overwrite-checksums"]) else { return };
+    let stays = "$O checksums add two/bad; $O scrub --data two; $O bad-data list two | grep /bad";
+    require_cures(&site, &[&format!("{OVERWRITE}; {stays}; $O bad-data verify two")]);
+    site.finish();
+}
+
+const OVERWRITE: &str = "dd if=good of=two/bad bs=1M conv=notrunc";
+
+/// Requires that each of these commands takes a corrupt file off the list.
+fn require_cures(site: &Site, remedies: &[&str]) {
+    for remedy in remedies {
         site.sh("rm -f one/bad");
         site.make_bad();
         // After its unmount, none of its reports can follow the remedy.
@@ -123,8 +136,6 @@ fn file_is_listed_until_it_is_deleted_replaced_verified_or_accepted() {
         site.sh(remedy);
         await_listed(&site.volume, &[]);
     }
-    site.fails("$O bad-data accept one 5", "inode 5 is not listed");
-    site.finish();
 }
 
 #[test]

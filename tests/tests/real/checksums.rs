@@ -271,12 +271,12 @@ fn existing_volume_gets_checksums_in_use() {
     assert_eq!(site.volume.fails(&["scrub", "--data", "one"], "outrider enable checksums"), 8);
     site.sh("$O enable checksums one; cp good two/new; $O checksums add -r --idle 7d one");
     assert_eq!(site.show("one/new"), json!(["on", BLOCK, 0]));
-    assert_eq!(site.scrub("two", &[])["unprotected_bytes"], 4 * MIB);
-    let said = site.sh("flock two/locked $O checksums add -r one || echo $?");
-    assert!(said.contains("path: locked\n  failed: it is locked") && said.ends_with("\n1\n"));
+    assert_eq!(site.scrub("two", &["--add-idle=7d"])["unprotected_bytes"], 4 * MIB);
+    site.sh("flock two/locked $O checksums add one/locked");
+    assert_eq!(site.show("two/locked"), json!(["on", BLOCK, 0]));
 
     // Only the timer's own scrub makes another host skip the data.
-    let timer = |at| site.sh(&format!("$O scrub --min-age 20 --data --add-idle 0 {at}"));
+    let timer = |at| site.sh(&format!("$O scrub --min-age 20 --data {at}"));
     assert!(timer("one").contains("3 files"));
     assert_eq!(timer("two").matches("skipped").count(), 2);
     // An interrupted one is continued.
@@ -299,6 +299,27 @@ fn existing_volume_gets_checksums_in_use() {
     site.sh("$O checksums off -r one/dir; cp good sub/later");
     assert_eq!(["sub/old", "sub/later"].map(|name| site.show(name)[0].take()), ["off"; 2]);
     sub.stop();
+    site.finish();
+}
+
+#[test]
+fn overwrites_keep_checksums_once_the_feature_is_enabled() {
+    const OVERWRITE: &str = "dd if=good of=one/file bs=1M count=1 conv=notrunc,fsync status=none";
+    let Some(site) = Site::new(&["-O", "^overwrite-checksums"]) else { return };
+    site.sh(&format!("cp good one/file; sync one; {OVERWRITE}"));
+    assert_eq!(site.show("two/file"), json!(["on", BLOCK, MIB]));
+
+    let status = site.sh("$O status one");
+    let step = status.lines().find_map(|line| line.split_once("until you run ")).unwrap().1;
+    site.sh(&step.trim_matches('`').replacen("outrider", "$O", 1));
+    assert!(!site.sh("$O status one").contains("until you run"));
+
+    let blkno = locate(&site.volume, "one/file", 0);
+    site.sh(OVERWRITE);
+    assert_eq!(locate(&site.volume, "one/file", 0), blkno);
+    assert_eq!(site.show("two/file"), json!(["on", BLOCK, 0]));
+    corrupt(&site.volume, "one/file", 0, |block| block[9] ^= 1);
+    site.fails("cat two/file >/dev/null", EIO);
     site.finish();
 }
 
@@ -359,7 +380,7 @@ fn answers_say_what_they_did_not_examine() {
 
 #[test]
 fn gaps_are_filled_in_unless_the_mount_is_read_only() {
-    let Some(site) = Site::new(&[]) else { return };
+    let Some(site) = Site::new(&["-O", "^overwrite-checksums"]) else { return };
     for file in ["two/first", "one/second"] {
         site.sh(&format!("exec 3>{file}; cat good good good good good >&3; echo 1<>{file}"));
         assert_eq!(site.show(file)[2], BLOCK);

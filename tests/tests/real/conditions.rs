@@ -81,6 +81,7 @@ table! {
         host::reads_are_slow, FAULTY_HERE => "slow-device", "a 4 KiB block; check the device";
 
         device::write_is_lost, FAULTY => "data-lost", "in /file";
+        device::lost_overwrite_is_settled, FAULTY => "data-unconfirmed", "in /file";
         device::write_is_lost_before_an_unmount, FAULTY => "data-lost", "in /file";
         device::write_is_lost_without_a_leader, FAULTY => "data-lost", "in /file";
         device::health_block_is_corrupt, PLAIN => "data-lost", "the health block was corrupt";

@@ -17,7 +17,7 @@ const TRIALS: &str = "20";
 const SEEDS: u64 = 500;
 
 /// The features that change how data is written or counted. Each gets a run of `sim --with`.
-const FEATURES: [&str; 4] = ["checksums", "clones", "snapshots", "quotas"];
+const FEATURES: [&str; 4] = ["overwrite-checksums", "clones", "snapshots", "quotas"];
 
 /// Each benchmark, at its smallest useful size. They run to show that they still work.
 const BENCHMARKS: [&str; 13] = [

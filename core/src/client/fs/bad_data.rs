@@ -30,6 +30,10 @@ impl Unreported {
         self.corrupt.all().first().or(self.suspects.first()).copied()
     }
 
+    pub(super) fn corrupt(&self) -> &[BadRange] {
+        self.corrupt.all()
+    }
+
     /// Removes a range that the leader has dealt with.
     pub(in crate::client) fn remove(&mut self, range: &BadRange) {
         self.corrupt.remove(range);
@@ -68,6 +72,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Called when a write of these bytes has failed. It had to read the blocks that it covers in
     /// part, and the platform does not say whether those were unreadable or corrupt.
     pub(super) fn note_failed_write(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
+        self.fs.abandon_overwrite(self.task);
         let inode = self.file(ino)?;
         match self.verify_refused_block((ino, &inode), bytes.start) {
             // The verification has reported it.

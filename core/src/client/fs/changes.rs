@@ -14,7 +14,6 @@
 use super::pools::admission::{Attempts, Effect};
 use super::quotas::Charges;
 use super::read::{FoundEntry, fill, value_buf};
-use super::seals::Waiting;
 use super::unchanged::NewVersion;
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};
@@ -51,6 +50,7 @@ pub const fn change_needs() -> Needs {
 enum Kind {
     Create,
     Replace,
+    Put,
     Delete,
     CreateBlind,
     DeleteBlind,
@@ -74,7 +74,6 @@ pub(super) struct Changes<'m> {
     pub(super) charges: Charges,
     /// The files that the change makes [pending](super::seals).
     pending: Vec<Ino, 2>,
-    waiting: Waiting,
     versions: Vec<NewVersion, 2>,
 }
 
@@ -87,7 +86,6 @@ impl<'m> Changes<'m> {
             len: 0,
             charges: Charges::default(),
             pending: Vec::new(),
-            waiting: Waiting::InPlace,
             versions: Vec::new(),
         })
     }
@@ -97,7 +95,6 @@ impl<'m> Changes<'m> {
         self.charges.clear();
         self.pending.clear();
         self.versions.clear();
-        self.waiting = Waiting::InPlace;
         self.len = 0;
     }
 
@@ -107,12 +104,6 @@ impl<'m> Changes<'m> {
 
     /// Has writes to this file wait until the change is durable.
     pub(super) fn make_pending(&mut self, ino: Ino) {
-        self.make_pending_in_place(ino);
-        self.waiting = Waiting::All;
-    }
-
-    /// Has writes to this file wait until the change is durable, unless they are redirected.
-    pub(super) fn make_pending_in_place(&mut self, ino: Ino) {
         if !self.pending.contains(&ino) {
             self.pending.push(ino).expect("a change concerns the data of at most two files");
         }
@@ -134,6 +125,10 @@ impl<'m> Changes<'m> {
 
     pub(super) fn replace(&mut self, key: Key, value: &[u8]) {
         self.add(Kind::Replace, key, value);
+    }
+
+    pub(super) fn put(&mut self, key: Key, value: &[u8]) {
+        self.add(Kind::Put, key, value);
     }
 
     pub(super) fn delete(&mut self, key: Key) {
@@ -193,6 +188,7 @@ impl<'m> Changes<'m> {
             match entry.kind {
                 Kind::Create => Edit::Create { key, value },
                 Kind::Replace => Edit::Replace { key, value },
+                Kind::Put => Edit::Put { key, value },
                 Kind::Delete => Edit::Delete { key },
                 Kind::CreateBlind => Edit::CreateBlind { key, value },
                 Kind::DeleteBlind => Edit::DeleteBlind { key },
@@ -258,11 +254,11 @@ impl OpAttempt<'_, '_, '_, '_> {
                 continue;
             }
 
-            if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace) {
+            if matches!(kind, Kind::Create | Kind::CreateBlind | Kind::Replace | Kind::Put) {
                 added += ITEM_BYTES + len as usize;
             }
             removed += match kind {
-                Kind::Create | Kind::CreateBlind => 0,
+                Kind::Create | Kind::CreateBlind | Kind::Put => 0,
                 Kind::DeleteBlind => ITEM_BYTES,
                 Kind::Replace | Kind::Delete => {
                     ITEM_BYTES + self.get(key, &mut value_buf())?.map_or(0, <[u8]>::len)
@@ -353,7 +349,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.unchanged.on_changed(self.task, version);
         }
         while let Some(ino) = self.fs.changes.pending.pop() {
-            self.note_pending(ino, self.fs.changes.waiting);
+            self.note_pending(ino);
         }
 
         // A dirty lock is not released before this transaction is durable.

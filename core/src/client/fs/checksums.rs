@@ -1,13 +1,15 @@
 //! The maintenance and verification of [checksums](crate::format::checksums) of file data.
 //!
-//! Data gets a checksum when it is first written. Data is overwritten in place, so its checksum is
-//! durably removed before that. The gaps are filled in when the file is at rest.
+//! Each write sets the checksums of its data. One in place needs a [mark](super::marks), because a
+//! crash can come between the two. On a volume without marks, the checksum is instead durably
+//! [removed](removal) before an overwrite, and filled in when the file is at rest.
 //!
 //! # Invariants
 //!
-//! * No byte changes on the device while it counts in a checksum that a crash could leave in force.
-//!   For that, whatever takes a checksum out of force and leaves the file one of its blocks makes
-//!   the file [pending](super::seals). An item that is not persistent needs no wait.
+//! * No byte changes on the device while it counts in a checksum that a crash could leave in force,
+//!   unless it is marked. For that, whatever takes a checksum out of force and leaves the file one
+//!   of its blocks makes the file [pending](super::seals). An item that is not persistent needs no
+//!   wait.
 //! * A change of the bytes that count updates the checksum in the same change, or follows its
 //!   removal. The first data block of a unit replaces whatever checksum the unit had.
 //! * A checksum is durable only after its data: its write is initializing, or was synced before the
@@ -25,36 +27,29 @@ mod gaps;
 mod items;
 mod moves;
 mod old_sums;
+mod overwrites;
 mod pieces;
 mod reads;
 mod removal;
-mod sync_costs;
+mod settling;
+mod singles;
+mod splits;
 mod writes;
-
-pub(super) use gaps::GapState;
 
 use super::{Fs, OpAttempt};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::op::BlockSums;
-use crate::client::op::checksums::{ChecksumRecord, Mismatch};
+use crate::client::op::checksums::{ChecksumRecord, Mismatch, Settled};
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, Unit};
-use crate::format::item::{FileKind, Inode, Name};
-use crate::format::key::name_hash;
+use crate::format::item::{FileKind, Inode};
 use core::ops::Range;
-use core::time::Duration;
 use gaps::GapList;
 use heapless::{Deque, HistoryBuf};
 use old_sums::{KnownBlocks, LastBlocks};
-use outrider_hal::Instant;
+use overwrites::{KnownRest, Rests, WrittenHead};
 use pieces::PieceRead;
-use sync_costs::SyncCosts;
 
-/// The overwritten files that a mount remembers, and for how long.
-const OVERWRITTEN_MAX: usize = 64;
-const OVERWRITTEN_FOR: Duration = Duration::from_secs(60);
-/// From this many such files on, their overwrites share syncs.
-const OVERWRITTEN_MANY: usize = 4;
 /// The mismatches that wait for the log, and those that are not logged again.
 const MISMATCHES_MAX: usize = 16;
 
@@ -65,60 +60,38 @@ pub struct ChecksumPolicy {
     pub skips_verification: bool,
     /// The unit of new files, in place of the default for the volume's size.
     pub unit: Option<Unit>,
-}
-
-/// A file that has needed a sync for the removal of a checksum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Overwritten {
-    ino: Ino,
-    /// Its directory, and the hash of its name.
-    name: Option<(Ino, u64)>,
+    /// The logarithm of the size with which the regions of a mark begin, in place of the default.
+    pub region_shift: Option<u8>,
+    /// Small files get single sums too.
+    pub prefers_singles: bool,
 }
 
 /// A mount's state. It decides only which data is protected, so a reload drops it.
 pub(super) struct Checksums<'m> {
-    /// A database's journal is created, synced and overwritten in each transaction. So these files
-    /// get no checksums when they are emptied or created again.
-    overwritten: HistoryBuf<(Overwritten, Instant), OVERWRITTEN_MAX>,
-    pub(super) sync_costs: SyncCosts,
     gaps: GapList<'m>,
     last_blocks: LastBlocks<'m>,
-    /// The file and the number of the last MiBs in which a margin was unreadable. A failing device
-    /// takes long for each read, so later margins leave them out.
-    unreadable: HistoryBuf<(Ino, u64), MISMATCHES_MAX>,
     errors: u64,
     recent: HistoryBuf<Mismatch, MISMATCHES_MAX>,
     unlogged: Deque<Mismatch, MISMATCHES_MAX>,
+    /// What has been settled, and is yet to be reported.
+    settled: Deque<Settled, MISMATCHES_MAX>,
 }
 
 impl<'m> Checksums<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, handles: u32) -> Result<Checksums<'m>, ArenaFull> {
-        let (overwritten, errors, recent, unlogged) = Default::default();
         Ok(Checksums {
-            overwritten,
-            sync_costs: SyncCosts::default(),
             gaps: GapList::carve(arena, handles)?,
             last_blocks: LastBlocks::carve(arena)?,
-            unreadable: HistoryBuf::new(),
-            errors,
-            recent,
-            unlogged,
+            errors: 0,
+            recent: HistoryBuf::new(),
+            unlogged: Deque::new(),
+            settled: Deque::new(),
         })
     }
 
     /// Continues the count of an earlier mount.
     pub(super) fn inherit(&mut self, earlier: &Checksums<'_>) {
         self.errors = earlier.errors;
-    }
-
-    fn overwritten(&self, now: Instant) -> impl Iterator<Item = &Overwritten> {
-        let recent = self.overwritten.iter().filter(move |(_, at)| now < at.plus(OVERWRITTEN_FOR));
-        recent.map(|(file, _)| file)
-    }
-
-    /// Whether many files have lost checksums lately, as under a tag editor.
-    pub(super) fn are_many_overwritten(&self, now: Instant) -> bool {
-        self.overwritten(now).count() >= OVERWRITTEN_MANY
     }
 
     fn note_mismatch(&mut self, mismatch: Mismatch) {
@@ -136,6 +109,12 @@ pub(super) struct ChecksumTask {
     pub(super) sums: BlockSums,
     /// The bytes of that transfer, if it is a read with sums.
     summed: Option<Range<u64>>,
+    /// The unit to which they were widened.
+    summed_unit: Option<Unit>,
+    /// The bytes that it has [singled out](crate::client::op::Transfer::singled_out), and their
+    /// sum.
+    singled_out: Option<Range<u32>>,
+    singled_out_sum: u32,
     /// They are being read for the second time.
     is_reread: bool,
     /// The reply of a command so far, and the number of its pieces.
@@ -147,14 +126,20 @@ pub(super) struct ChecksumTask {
     piece_read: Option<(Ino, PieceRead)>,
     /// The units that have matched last. A step needs at most a range, and its ends in two files.
     verified: HistoryBuf<(Ino, Range<u64>), 5>,
-    /// The units before and after a change that are still to lose their checksums.
-    margins: [Range<u64>; 2],
     /// Whether a write-back leaves out its first and its last unit, because they are bad.
     bad_edges: [bool; 2],
     /// The sums of the blocks that it changes in part.
     known: KnownBlocks,
     /// The last reading of the piece that is getting checksums.
     reading: Option<commands::Reading>,
+    /// The last two units that it has read in order to change them in part.
+    known_rests: HistoryBuf<KnownRest, 2>,
+    written_head: Option<WrittenHead>,
+    /// What stays of the units of its transfer, if that replaces data under a mark or by a
+    /// redirect.
+    pub(super) rests: Option<Rests>,
+    /// The volume had marks when that transfer began.
+    pub(super) has_marks: bool,
 }
 
 impl ChecksumTask {
@@ -165,12 +150,24 @@ impl ChecksumTask {
         }
     }
 
+    /// Takes the sums of a transfer that has asked for them.
+    pub(super) fn on_summed(&mut self, mut sums: BlockSums) {
+        if self.singled_out.is_some() {
+            // If that is missing, the others are too few.
+            self.singled_out_sum = sums.pop().unwrap_or(0);
+        }
+        self.sums = sums;
+    }
+
     /// Forgets what it has read, because other tasks can now change the files.
     pub(super) fn on_unclaimed(&mut self) {
         self.piece_read = None;
         self.verified.clear();
         self.known = KnownBlocks::default();
         self.reading = None;
+        self.known_rests.clear();
+        self.written_head = None;
+        self.rests = None;
     }
 }
 
@@ -196,44 +193,35 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The state of a new inode.
-    pub(super) fn inherit_checksums(
-        &self,
-        (dir, parent): (Ino, &Inode),
-        name: Option<Name<'_>>,
-        kind: FileKind,
-    ) -> ChecksumState {
-        if kind != FileKind::Regular {
-            return if kind == FileKind::Directory {
-                parent.checksums
-            } else {
-                ChecksumState::default()
-            };
+    pub(super) fn inherit_checksums(&self, parent: &Inode, kind: FileKind) -> ChecksumState {
+        if kind == FileKind::Regular {
+            self.fresh_state(parent.checksums)
+        } else if kind == FileKind::Directory {
+            parent.checksums
+        } else {
+            ChecksumState::default()
         }
-        let has_same_name = |file: &Overwritten| {
-            file.name.zip(name).is_some_and(|((old_dir, hash), name)| {
-                old_dir == dir && hash == name_hash(&self.fs.secret, name.bytes())
-            })
-        };
-        self.fresh_state(parent.checksums, has_same_name)
     }
 
     /// The state of a file at the end of a truncation, when it has no items past its size.
-    pub(super) fn checksums_after_truncation(&self, ino: Ino, inode: &Inode) -> ChecksumState {
-        match inode.size {
-            0 => self.fresh_state(inode.checksums, |file| file.ino == ino),
-            _ => inode.checksums,
+    pub(super) fn checksums_after_truncation(&self, inode: &Inode) -> ChecksumState {
+        if inode.size == 0 { self.fresh_state(inode.checksums) } else { inode.checksums }
+    }
+
+    /// The state of a file that gets this size. An empty one that is extended is an image, whose
+    /// small writes would each have to read a large unit.
+    pub(super) fn checksums_after_extension(&self, inode: &Inode, size: u64) -> ChecksumState {
+        let is_image = inode.size == 0 && size > 0 && !inode.truncating;
+        let is_default = self.cx.checksum_policy.unit.is_none()
+            && inode.checksums.unit == Some(Unit::for_volume(self.cx.volume.blocks));
+        match is_image && is_default && self.cx.has_marks {
+            true => ChecksumState { unit: Some(Unit::Small), ..inode.checksums },
+            false => inode.checksums,
         }
     }
 
-    fn fresh_state(
-        &self,
-        old: ChecksumState,
-        is_same: impl Fn(&Overwritten) -> bool,
-    ) -> ChecksumState {
-        let Some(unit) = self.unit_for(old).filter(|_| !old.is_excluded) else { return old };
-        ChecksumState {
-            is_on: !self.fs.checksums.overwritten(self.cx.now).any(is_same),
-            ..ChecksumState::on(unit)
-        }
+    /// The state of an empty file that has had this one, or inherits it.
+    fn fresh_state(&self, old: ChecksumState) -> ChecksumState {
+        self.unit_for(old).filter(|_| !old.is_excluded).map_or(old, ChecksumState::on)
     }
 }

@@ -157,6 +157,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         piece.blocks = self.limit_by_checksums((op.ino, into, to), piece.blocks)?;
         self.verify_unless_kept([(op.source, out, from), (op.ino, into, to)], piece.blocks)?;
         let end = op.to + op.len.min(piece.blocks * BLOCK);
+        self.pass_on_doubts((op.source, &(op.from..op.from + (end - op.to))), (op.ino, op.to))?;
         // A copy sets the times even if it changes no data.
         let sets_times = matches!(op.mode, CloneMode::Copy(_)) && self.task.cloning().work == 0;
         if !piece.is_same || end > into.size || sets_times {
@@ -222,6 +223,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !core::mem::replace(&mut self.task.cloning().writes_source, true) {
             self.lock_both(op.source, (live, Mode::Write), op.ino)?;
         }
+        self.prepare_doubts_for_clone(live)?;
         mutant!(RetainedFileCloned => return Ok(()));
         self.await_fence(live)
     }

@@ -14,7 +14,7 @@
 //!
 //! The last step updates size, times, block counts and extents atomically. Existing data is
 //! overwritten in place, unless it is [shared](super::redirects). A failure can leave a part of an
-//! overwrite, so the file is also [marked](super::versions) before that transfer.
+//! overwrite, so the file is also [stamped](super::versions) before that transfer.
 //!
 //! # The order of preparations
 //!
@@ -24,11 +24,12 @@
 //! 1. Claim and lock the file, wait until it is not retained, and finish its truncation.
 //! 2. Refuse what cannot succeed, while nothing has changed: for the file's flags, its offline
 //!    data, its quotas, or the space to redirect a shared block.
-//! 3. Verify the other bytes of their units, note the sums of the blocks that change in part, and
-//!    remove the checksums in which the bytes count. That can make the file *pending*.
+//! 3. On a volume without [marks](super::marks), remove the checksums in which the bytes count.
+//!    That can make the file *pending*.
 //! 4. Pass the barrier, [`await_writable`](OpAttempt::await_writable), which clears a seal and
-//!    waits until the file is not pending. A redirected overwrite does not wait for step 3.
-//! 5. Zero the bytes past EOF that become part of the file, and transfer the data.
+//!    waits until the file is not pending.
+//! 5. Zero the bytes past EOF that become part of the file, and transfer the data. With marks,
+//!    each transfer in place first waits for its mark, and verifies the other bytes of its units.
 //!
 //! Step 3 may follow the barrier only if the operation writes none of those bytes, as in a
 //! truncation. [`start_transfer`](OpAttempt::start_transfer) asserts that no write goes to the
@@ -64,6 +65,19 @@ const ALLOCATE_MAX: u64 = 2048;
 
 pub(super) type IoRanges = Vec<IoRange, IO_RANGES_MAX, u8>;
 
+/// Only a write of less than this size is redirected without need.
+const SMALL_BYTES: u64 = 64 << 10;
+
+/// The reasons for which a write of unshared blocks may go to new ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MayRedirect {
+    Never,
+    /// To leave a block that is listed as corrupt.
+    IfListed,
+    /// For that, or to save the wait for a mark.
+    IfListedOrUnmarked,
+}
+
 /// A write whose place in its file is known.
 struct Write {
     ino: Ino,
@@ -88,10 +102,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         bytes: u64,
     ) -> Stop {
         assert!(
-            direction == Direction::Read
-                || self.fs.redirects.contains(self.cx.op)
-                || !self.is_pending(ino)
-                || mutant::is_any_active(),
+            direction == Direction::Read || !self.is_pending(ino) || mutant::is_any_active(),
             "no task writes to a pending file"
         );
 
@@ -169,6 +180,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn lock_for_write(&mut self, ino: Ino, at: WriteAt, len: u32) -> Result<Inode, Stop> {
         // The claim orders this client's tasks, and the lock orders the clients.
         match at {
+            _ if self.fs.last_transfers.is_write(self.cx.op) => {}
             WriteAt::Offset(at) => {
                 let disjoint = self.fs.last_transfers.count_disjoint(ino, at, len);
                 self.claim_past(ino, true, disjoint)?;
@@ -240,7 +252,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Does all that precedes the transfers of a write. Each attempt repeats it.
     fn prepare_write(&mut self, write: &Write, inode: &mut Inode) -> Result<(), Stop> {
-        let Write { ino, bytes: Range { start, end }, is_disk, .. } = *write;
+        let Write { ino, bytes: Range { start, end }, .. } = *write;
         self.recheck_write((ino, inode), start, end)?;
         if start == end {
             // An empty write does not extend the file.
@@ -259,14 +271,12 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         // The bytes that it has already written keep their checksums.
         let rest = start + u64::from(self.task.progress)..end;
-        self.await_redirect_space((ino, inode), &rest, write.usage)?;
-        self.verify_if_short_of_space((ino, inode), &rest)?;
-        self.prepare_checksums(ino, inode, rest, is_disk)?;
-
-        // Any other write may be redirected. If it is not, it waits in `writable`.
-        if inode.sealed || end > inode.size {
-            self.await_writable(ino, inode)?;
+        if !self.cx.has_marks {
+            self.await_redirect_space((ino, inode), &rest, write.usage)?;
+            self.verify_if_short_of_space((ino, inode), &rest)?;
+            self.prepare_checksums(ino, inode, rest)?;
         }
+        self.await_writable(ino, inode)?;
 
         // What lies between EOF and the write must read as zeros afterwards.
         self.free_skipped(ino, inode.size, start)?;
@@ -289,11 +299,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             match self.task.transfer_state {
                 TransferState::Idle if from >= end => return Ok(()),
                 TransferState::Idle => {
-                    // The last transfer may have cost the file a checksum.
-                    self.await_redirectable(ino)?;
                     self.note_old_sum((ino, inode), from)?;
 
                     let Err(stop) = self.start_write(write, inode, from);
+                    if matches!(stop, Stop::Wait(Wait::Synced { .. })) {
+                        self.let_others_pass();
+                    }
                     let is_refused = matches!(stop, Stop::Fail(_));
                     return if is_refused && can_end_short { Ok(()) } else { Err(stop) };
                 }
@@ -316,33 +327,80 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Gives up the claim of a write that waits for its mark before it has had any effect, so that
+    /// the file's other regions stay in use. It keeps the lock, and so its mark.
+    fn let_others_pass(&mut self) {
+        if self.cx.has_marks && self.task.is_at_start() && !self.task.wiped && !self.task.changed {
+            self.task.at = None;
+            self.fs.release_claims(self.cx, self.task);
+        }
+    }
+
     /// Requests the next transfer of a write, from this offset on. That ends the attempt.
     fn start_write(&mut self, write: &Write, inode: &Inode, from: u64) -> Result<!, Stop> {
         let Write { ino, bytes: Range { start, end }, .. } = *write;
-        let (ranges, to) = self.allocate(write, from)?;
+        let (ranges, to) = self.allocate(write, inode.size, from)?;
         let part = from..to;
 
+        let is_redirected = self.fs.redirects.contains(self.cx.op);
         let has_data = |it: &IoRange| matches!(it.place, Place::Blocks(_)) && it.at < inode.size;
-        let overwrites = !self.fs.redirects.contains(self.cx.op) && ranges.iter().any(has_data);
+        let is_in_place = !is_redirected && ranges.iter().any(has_data);
+        let continues_unit = self.written_head(from).is_some();
+        let replaces_data = is_in_place || (is_redirected || continues_unit) && from < inode.size;
+        if let Err(stop) = self.prepare_transfer((ino, inode), (&part, &write.bytes), replaces_data)
+        {
+            // Other units stay in use while it reads the old contents of its own.
+            let is_placed = |it: &IoRange| matches!(it.place, Place::Blocks(_));
+            let is_simple = is_in_place && part == write.bytes && ranges.iter().all(is_placed);
+            if is_simple && write.may_be_short && matches!(stop, Stop::Transfer) {
+                self.share_units((ino, inode), &write.bytes);
+            }
+            return Err(stop);
+        }
+
+        let overwrites = is_in_place;
         mutant!(OverwriteMarkedLate => let overwrites = false);
         let inode =
-            if overwrites { self.mark_before_overwrite(ino, write.clear_setid)? } else { *inode };
+            if overwrites { self.stamp_before_overwrite(ino, write.clear_setid)? } else { *inode };
+
+        // From here on, nothing stops.
+        let has_marks = self.cx.has_marks;
+        if has_marks && is_in_place {
+            self.begin_overwrite(ino);
+        } else if is_redirected {
+            self.fs.marks.on_redirect(ino);
+        }
 
         if write.is_disk && part.end == end {
-            self.share_claim(ino, inode.size, (start, (end - start) as u32));
+            self.share_units((ino, &inode), &(start..end));
         }
 
         let len = part.end - part.start;
         let stop = self.start_transfer((ino, &inode), Direction::Write, ranges, len);
 
-        // New data gets checksums, unless a guest can change it during the transfer.
-        if let Some(unit) = inode.checksums.active_unit()
-            && !write.is_disk
-            && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
-        {
+        // Without marks only new data gets checksums.
+        let is_initializing = self.task.transfer.as_ref().is_some_and(Transfer::is_initializing);
+        if let Some(unit) = inode.checksums.active_unit().filter(|_| has_marks || is_initializing) {
             self.request_sums(unit, part);
         }
         Err(stop)
+    }
+
+    /// Prepares the checksums of these bytes of a write or a zeroing, which have their places. If
+    /// that stops the attempt, the next one chooses those again.
+    fn prepare_transfer(
+        &mut self,
+        file: (Ino, &Inode),
+        (bytes, request): (&Range<u64>, &Range<u64>),
+        replaces_data: bool,
+    ) -> Result<(), Stop> {
+        self.task.checksums.has_marks = self.cx.has_marks;
+        self.task.checksums.rests = None;
+        if !self.cx.has_marks || !replaces_data {
+            return Ok(());
+        }
+        self.prepare_replacement(file, bytes, request)
+            .inspect_err(|_| self.fs.redirects.cancel(self.cx.op, self.cx.blocks))
     }
 
     /// Replies with the byte count. A synchronous write first releases the file and waits for
@@ -363,12 +421,21 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Maps as much of a write, from this offset on, as fits in one transfer. Holes get blocks.
-    fn allocate(&mut self, write: &Write, from: u64) -> Result<(IoRanges, u64), Stop> {
+    fn allocate(&mut self, write: &Write, size: u64, from: u64) -> Result<(IoRanges, u64), Stop> {
         let Write { ino, handle, bytes: Range { end, .. }, is_disk, .. } = *write;
 
         // Quotas may admit only the first part.
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
+
+        // `shred` must reach the old blocks, so a write of a whole file is never small.
+        let len = write.bytes.end - write.bytes.start;
+        let may_redirect = match len < SMALL_BYTES && len < size {
+            false => MayRedirect::Never,
+            true if is_disk => MayRedirect::IfListed,
+            // That serves tag editors, and hosts that write in turn.
+            true => MayRedirect::IfListedOrUnmarked,
+        };
 
         let mut ranges = IoRanges::new();
         let mut at = from;
@@ -404,7 +471,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
 
             let to = end.min((extent.last.0 + 1) * BLOCK);
-            let range = self.writable((ino, &extent), at..to, write.usage)?;
+            let may_redirect = if ranges.is_empty() { may_redirect } else { MayRedirect::Never };
+            let range = self.writable((ino, &extent), at..to, write.usage, may_redirect)?;
             ranges.push(range).expect("it is not full");
             at += u64::from(range.len);
 
@@ -555,7 +623,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         clear_setid: bool,
     ) -> Result<(), Stop> {
         let inode = self.file(ino)?;
-        let mut new = self.marked(inode, clear_setid)?;
+        let mut new = self.stamped(inode, clear_setid)?;
 
         // A redirect maps its new blocks. Otherwise reserved blocks become data.
         let patch = match self.redirect_patch(ino)? {
@@ -573,6 +641,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.apply_write(ino, &inode, new, (&(from..to), &patch))?;
 
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
+        self.note_written_head(&inode, &(from..to));
+        self.end_overwrite();
         Ok(())
     }
 
@@ -756,13 +826,20 @@ impl OpAttempt<'_, '_, '_, '_> {
         // These steps change the inode, so it is read again.
         self.free_skipped(ino, inode.size, size.next_multiple_of(BLOCK))?;
         self.drop_capabilities(ino)?;
-        let mut inode = self.file(ino)?;
-        self.remove_edge_checksums(ino, &mut inode, &(size..u64::MAX))?;
-        mutant!(TruncationNotPending => self.fs.pending.forget(ino));
+        let inode = self.file(ino)?;
+        let cut = size..inode.size;
+        let mut rests = None;
+        if !self.cx.has_marks {
+            self.remove_edge_checksums(ino, &inode, &(size..u64::MAX))?;
+            mutant!(TruncationNotPending => self.fs.pending.forget(ino));
+        } else if !cut.is_empty() {
+            rests = self.rests((ino, &inode), &cut)?;
+        }
 
         let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
         self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
+        new.checksums = self.checksums_after_extension(&inode, size);
 
         // The size changes at once. If anything lies past it, the flag has that freed in steps.
         let mut cuts_shared = false;
@@ -773,7 +850,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             });
             new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
             if !new.truncating {
-                new.checksums = self.checksums_after_truncation(ino, &new);
+                new.checksums = self.checksums_after_truncation(&new);
             }
             new.preallocated = false;
             new.allocated &= size > 0;
@@ -785,6 +862,16 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.chmod_acl(ino, &mut new)?;
         }
         self.rewrite_inode(ino, &inode, new, true);
+
+        // An append would change bytes that count in the old checksum, and needs no mark.
+        if let Some(rests) = rests {
+            let is_persistent = self.put_rests((ino, &inode), &cut, rests)?;
+            mutant!(CutUnitNotPending => let is_persistent = false);
+            if is_persistent {
+                self.fs.changes.make_pending(ino);
+            }
+        }
+
         let is_unsealed = inode.sealed && !new.sealed;
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_unsealed = false);
         if is_unsealed {
@@ -828,7 +915,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             TransferState::Succeeded(_) | TransferState::Failed(_) => {
                 let has_succeeded = matches!(self.task.transfer_state, TransferState::Succeeded(_));
                 if has_succeeded {
-                    self.finish_zeroing(ino, stage)?;
+                    self.finish_zeroing(ino, &(at..end), stage)?;
                 } else {
                     self.note_failed_write(ino, at..end)?;
                 }
@@ -846,14 +933,20 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let mut inode = self.file(ino)?;
                 self.note_old_sum((ino, &inode), at)?;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
-                let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
+                let range =
+                    self.writable((ino, &extent), at..end, DataUse::Growth, MayRedirect::Never)?;
+                self.prepare_transfer((ino, &inode), (&(at..end), &(at..end)), at < inode.size)?;
 
-                let overwrites = stage.is_visible() && !self.fs.redirects.contains(self.cx.op);
+                let is_in_place = !self.fs.redirects.contains(self.cx.op);
+                let overwrites = stage.is_visible() && is_in_place;
                 mutant!(ZeroingMarkedLate => let overwrites = false);
                 if overwrites {
-                    inode = self.mark_before_overwrite(ino, !self.is_root())?;
+                    inode = self.stamp_before_overwrite(ino, !self.is_root())?;
                 }
 
+                if self.cx.has_marks && is_in_place && at < inode.size {
+                    self.begin_overwrite(ino);
+                }
                 self.task.wiped = true;
                 self.task.zeroing = Some(ino);
                 let ranges = IoRanges::from_iter([range]);
@@ -908,7 +1001,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let mut new = Inode { truncating, ..inode };
             if !truncating {
                 self.discard_checksums(ino, &inode, &(inode.size..u64::MAX))?;
-                new.checksums = self.checksums_after_truncation(ino, &inode);
+                new.checksums = self.checksums_after_truncation(&inode);
             }
             self.apply_patch(ino, &inode, new, &patch)?;
 

@@ -27,7 +27,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Whether the inode has no link, or is gone.
     pub(super) fn is_unlinked(&mut self, ino: Ino) -> Result<bool, Stop> {
         self.lock_inodes(&[(ino, Mode::Write)])?;
-        Ok(self.find_inode(ino)?.is_none_or(|inode| inode.nlink == 0))
+        let is_unlinked = self.find_inode(ino)?.is_none_or(|inode| inode.nlink == 0);
+
+        // The scan also finds the files that have been marked.
+        self.review_entry(ino)?;
+        Ok(is_unlinked)
     }
 
     /// Returns whether this call deleted the inode; another client may have done so first.

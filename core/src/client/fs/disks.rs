@@ -1,7 +1,8 @@
 //! [Writes to a virtual disk](crate::client::op::WriteAt::Disk), which run concurrently.
 //!
 //! Such a write begins like any other, under an exclusive claim. For its [last
-//! transfer](super::last_transfers) it keeps only a shared one.
+//! transfer](super::last_transfers) it keeps only a shared one. So does any overwrite that must
+//! first read a unit for its checksum.
 //!
 //! # Invariants
 //!
@@ -14,8 +15,10 @@ use super::data::BLOCK;
 use super::{OpAttempt, Stop};
 use crate::client::op::Direction;
 use crate::format::Ino;
+use crate::format::item::Inode;
 use crate::format::key::FileBlock;
 use crate::mutant;
+use core::ops::Range;
 
 /// The holes of a disk are filled in aligned pieces of this many blocks: 1 MiB.
 const PIECE_BLOCKS: u64 = 256;
@@ -41,11 +44,28 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.claim(ino, waits)
     }
 
-    /// Lets other tasks use the file during the last transfer of a write to these bytes. A partial
-    /// block at EOF is the exception: a write past it zeroes its tail.
-    pub(super) fn share_claim(&mut self, ino: Ino, size: u64, (at, len): (u64, u32)) {
-        let has_tail = (at + u64::from(len)).next_multiple_of(BLOCK) > size;
-        if !has_tail && self.fs.last_transfers.add(self.cx.op, ino, Direction::Write, (at, len)) {
+    /// Claims a file for a task that reads any of its data. It waits for the writes in flight.
+    pub(super) fn claim_to_read_all(&mut self, ino: Ino) -> Result<(), Stop> {
+        let waits = self.task.claim.is_none() && self.fs.last_transfers.has_write(ino);
+        mutant!(VerifiedBesideWrite => let waits = false);
+        self.claim(ino, waits)
+    }
+
+    /// Lets other tasks use the file during the rest of a write to these bytes. The write keeps
+    /// their whole units, so that checksums change in the order of the data. A partial block at EOF
+    /// is the exception: a write past it zeroes its tail.
+    pub(super) fn share_units(&mut self, (ino, inode): (Ino, &Inode), bytes: &Range<u64>) {
+        let unit = inode.checksums.active_unit();
+        mutant!(WriteListedNarrow => let unit = unit.filter(|_| false));
+        let kept = unit.map_or(bytes.clone(), |unit| unit.span(unit.touched(bytes)));
+        let listed = (kept.start, (kept.end - kept.start) as u32);
+
+        let has_tail = kept.end.next_multiple_of(BLOCK) > inode.size;
+        let transfers = &mut self.fs.last_transfers;
+        if !has_tail
+            && !transfers.contains(self.cx.op)
+            && transfers.add(self.cx.op, ino, Direction::Write, listed)
+        {
             self.fs.table.share_claim(ino);
             self.task.claim = Some((ino, false));
             self.task.note_released(ino);

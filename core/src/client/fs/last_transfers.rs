@@ -60,6 +60,11 @@ impl LastTransfers {
         self.0.iter().any(|listed| listed.op == op && listed.direction == Direction::Write)
     }
 
+    /// Whether the file has a listed write.
+    pub(super) fn has_write(&self, ino: Ino) -> bool {
+        self.0.iter().any(|listed| listed.ino == ino && listed.direction == Direction::Write)
+    }
+
     /// Whether a listed write has a block of these bytes.
     pub(super) fn is_written(&self, ino: Ino, at: u64, len: u32) -> bool {
         mutant!(ReadIntoWrite => return false);

@@ -275,6 +275,9 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {
         let Route { source, target, .. } = *route;
+        let bytes = (route.from + skip) * BLOCK..(route.from + skip + len) * BLOCK;
+        self.pass_on_doubts((source, &bytes), (target, (route.to + skip) * BLOCK))?;
+
         let (out, into) = (self.archived_file(source)?, self.archived_file(target)?);
         let taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
         mutant!(MovedBlocksStayInSource =>

@@ -288,7 +288,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             permissions,
             gid,
             project: parent.project,
-            checksums: self.inherit_checksums((dir, &parent), name, kind),
+            checksums: self.inherit_checksums(&parent, kind),
             rdev: spec.rdev,
             size: spec.target.len() as u64,
             nlink: match name {

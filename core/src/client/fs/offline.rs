@@ -202,7 +202,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn release_data(&mut self, ino: Ino, range: ByteRange, version: u64) -> Result<Reply, Stop> {
-        let mut inode = self.lock_archived(ino)?;
+        let inode = self.lock_archived(ino)?;
         mutant!(ReleaseIgnoresVersion => let version = inode.data_version);
         check_version(&inode, version)?;
         let bytes = bytes_of(range, inode.size)?;
@@ -212,7 +212,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if is_open {
             return Err(OpError::Busy.into());
         }
-        self.remove_edge_checksums(ino, &mut inode, &bytes)?;
+        self.remove_edge_checksums(ino, &inode, &bytes)?;
         let reply = self.remap(ino, bytes.clone(), Change::Release)?;
         self.discard_checksums(ino, &inode, &bytes)?;
         Ok(reply)

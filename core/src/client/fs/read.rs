@@ -234,6 +234,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             | ItemKey::Readdir { .. }
             | ItemKey::Symlink { .. }
             | ItemKey::Checksums { .. }
+            | ItemKey::Mark(_)
+            | ItemKey::Marked(_)
             | ItemKey::Extent { .. } => Err(OpError::Io.into()),
         }
     }
@@ -257,6 +259,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             | ItemKey::Readdir { .. }
             | ItemKey::Backref { .. }
             | ItemKey::Checksums { .. }
+            | ItemKey::Mark(_)
+            | ItemKey::Marked(_)
             | ItemKey::Symlink { .. } => Err(OpError::Io.into()),
         }
     }

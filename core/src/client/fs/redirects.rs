@@ -8,8 +8,9 @@
 //!   shared --set aside--> one transfer copies and writes --one change--> new blocks, and a drop
 //! ```
 //!
-//! The first overwrites of data with checksums are redirected too. In place, they would have to
-//! wait until the removal of the checksums is durable.
+//! A few small overwrites of other data are redirected too. In place, they would have to wait until
+//! the file's first [mark](super::marks) is durable, or would leave a healed block on the list of
+//! bad data.
 //!
 //! # Invariants
 //!
@@ -19,7 +20,7 @@
 //! * A redirect takes only the blocks of its write, so it reads only those that change in part.
 //!   The platform verifies the copied bytes, as it does for a write in place.
 
-use super::data::BLOCK;
+use super::data::{BLOCK, MayRedirect};
 use super::disks::AVAILABLE_MIN;
 use super::map::{Change, Patch};
 use super::pools::admission::Effect;
@@ -34,11 +35,6 @@ use crate::lock::client::OpId;
 use crate::mutant;
 use core::ops::Range;
 use heapless::Vec;
-
-/// A redirect that only saves a sync may split an extent of at least this many blocks.
-const SPLIT_BLOCKS_MIN: u64 = 16;
-/// It splits a shorter one only for a write of at most this size.
-const SMALL_BYTES: u64 = 64 << 10;
 
 /// A write on its way to new blocks.
 #[derive(Debug, Clone, Copy)]
@@ -100,9 +96,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
         usage: DataUse,
+        may_redirect: MayRedirect,
     ) -> Result<IoRange, Stop> {
         let skip = bytes.start / BLOCK - extent.first().0;
         assert!(bytes.end.div_ceil(BLOCK) <= extent.last.0 + 1, "a range stays in its extent");
+
+        // The last transfer may have cost the file a checksum.
+        self.await_not_pending(ino)?;
 
         let is_shared = extent.mapping.is_shared(self.cx.horizon);
         mutant!(SharedOverwritten if usage == DataUse::Overwrite => let is_shared = false);
@@ -111,12 +111,28 @@ impl OpAttempt<'_, '_, '_, '_> {
             return self.redirect((ino, extent), bytes, usage);
         }
 
-        // The durable state still has checksums of the old bytes, so those must stay for now.
-        if self.is_pending(ino) && self.saves_sync((ino, extent), &bytes)? {
-            self.fs.checksums.sync_costs.on_redirect(ino);
-            return self.redirect((ino, extent), bytes, usage);
+        if self.cx.has_marks
+            && let Mapping::Data(data) = extent.mapping
+            && let inode = self.file(ino)?
+            && bytes.start < inode.size
+        {
+            let count = bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK;
+            let blocks = data.at.0 + skip..data.at.0 + skip + count;
+            let overwritten = bytes.start..bytes.end.min(inode.size);
+            let is_marked = self.mark((ino, &inode), &overwritten)?;
+
+            let saves_wait = may_redirect == MayRedirect::IfListedOrUnmarked
+                && !is_marked
+                && self.fs.marks.may_redirect(ino);
+            let ends_entry =
+                may_redirect != MayRedirect::Never && self.was_listed_as_corrupt(&blocks);
+            if (saves_wait || ends_entry) && self.can_redirect_at_once(count) {
+                return self.redirect((ino, extent), bytes, usage);
+            }
+            if !is_marked {
+                self.await_mark((ino, &inode), &overwritten)?;
+            }
         }
-        self.await_not_pending(ino)?;
 
         let place = match extent.mapping {
             Mapping::Data(data) => Place::Blocks(data.at.plus(skip)),
@@ -126,41 +142,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
     }
 
-    /// The policy for first overwrites: whether these bytes of a [pending](super::seals) file are
-    /// redirected, so that they need not wait for a sync. That fragments the file, and so ends when
-    /// its extents have become short. `bytes` is only the part of the write in this extent.
-    fn saves_sync(
-        &mut self,
-        (ino, extent): (Ino, &FileExtent),
-        bytes: &Range<u64>,
-    ) -> Result<bool, Stop> {
-        let inode = self.file(ino)?;
-        let has_space = self.cx.volume.blocks_available >= AVAILABLE_MIN
-            && self.cx.blocks.runs.admits(Effect::Grows);
-        // An append keeps its checksum, and overwrites nothing.
-        if !matches!(extent.mapping, Mapping::Data(_))
-            || inode.checksums.is_often_overwritten()
-            || !has_space
-            || self.has_checksums((ino, &inode), bytes)?
-        {
-            return Ok(false);
-        }
-
-        let first = bytes.start / BLOCK;
-        let blocks = bytes.end.div_ceil(BLOCK) - first;
-        if first == extent.first().0 || extent.len >= SPLIT_BLOCKS_MIN {
-            // An overwrite needs no space, so without any it waits for the sync.
-            return match self.peek_blocks(blocks) {
-                Err(Stop::Fail(OpError::NoSpace)) => Ok(false),
-                run => run.map(|_| true),
-            };
-        }
-
-        // Many files can share one sync, if each takes only a few small writes.
-        Ok(bytes.end - bytes.start <= SMALL_BYTES
-            && self.fs.checksums.are_many_overwritten(self.cx.now)
+    /// Whether a redirect of this many blocks needs nothing from the leader.
+    fn can_redirect_at_once(&mut self, blocks: u64) -> bool {
+        !self.fs.redirects.0.is_full()
+            && self.cx.volume.blocks_available >= AVAILABLE_MIN
+            && self.cx.blocks.runs.admits(Effect::Grows)
             && self.cx.blocks.peek(blocks).is_some_and(|run| run.len() == blocks)
-            && self.fs.pending.admit_redirect(ino))
     }
 
     /// Fails a write whose first redirect has no space, before it removes any checksum.
@@ -274,26 +261,43 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.patch_run(ino, first.0, to.len(), Change::Map(written)).map(Some)
     }
 
-    /// Maps the new block of a zeroing, if that was redirected. One past EOF leaves the inode.
-    pub(super) fn finish_zeroing(&mut self, ino: Ino, stage: ZeroStage) -> Result<(), Stop> {
-        let Some(patch) = self.redirect_patch(ino)? else { return Ok(()) };
-        if !self.cx.blocks.has_room(patch.released()) {
+    /// Records the zeroing of these bytes: its checksum, and its new block if it was redirected.
+    /// One past EOF leaves the inode.
+    pub(super) fn finish_zeroing(
+        &mut self,
+        ino: Ino,
+        bytes: &Range<u64>,
+        stage: ZeroStage,
+    ) -> Result<(), Stop> {
+        let patch = self.redirect_patch(ino)?;
+        let rests = self.task.checksums.rests;
+        if patch.as_ref().is_some_and(|patch| !self.cx.blocks.has_room(patch.released())) {
             return Err(Wait::Durable.into());
         }
 
         let is_visible = stage.is_visible();
         mutant!(RedirectedZeroingUnmarked => let is_visible = false);
-        if is_visible {
+        self.fs.changes.clear();
+        match &patch {
+            Some(patch) if is_visible => {
+                let inode = self.file(ino)?;
+                let new = self.stamped(inode, !self.is_root())?;
+                self.plan_patch(ino, &inode, new, patch, true)?;
+            }
+            Some(patch) => self.put_patch(ino, patch),
+            None => {}
+        }
+        if let Some(rests) = rests {
             let inode = self.file(ino)?;
-            let new = self.marked(inode, !self.is_root())?;
-            self.plan_patch(ino, &inode, new, &patch, true)?;
-        } else {
-            self.fs.changes.clear();
-            self.put_patch(ino, &patch);
+            self.put_replaced_checksums((ino, &inode), bytes, rests, &[])?;
         }
 
-        self.apply_planned(&patch)?;
+        match &patch {
+            Some(patch) => self.apply_planned(patch)?,
+            None => self.apply_invisible(Effect::Frees)?,
+        }
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
+        self.end_overwrite();
         Ok(())
     }
 }

@@ -23,8 +23,6 @@
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
 //!   file that has got another's blocks, or has lost a [checksum](super::checksums). No task writes
 //!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
-//! * The exception is a [redirect](super::redirects) in a file that has only lost checksums. The
-//!   old blocks stay as they are, and the new ones are mapped after the removal.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained). So no evicted client can
 //!   write to a sealed file.
@@ -38,26 +36,12 @@ use heapless::Vec;
 
 /// Pending files at one time. A further one waits for the sync of the others.
 const PENDING_MAX: usize = 256;
-/// The writes into the short extents of a pending file that are redirected to save its sync.
-const REDIRECTS_MAX: u8 = 16;
-
-/// The writes that wait while a file is pending.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Waiting {
-    /// The file has only lost checksums, so a redirect may go ahead.
-    InPlace,
-    /// Redirects wait too.
-    All,
-}
 
 #[derive(Debug, Clone, Copy)]
 struct PendingFile {
     ino: Ino,
     /// The edit count that must become durable.
     edits: u64,
-    waiting: Waiting,
-    /// The redirects into short extents so far.
-    redirects: u8,
 }
 
 /// The pending files, in the order of their `edits`.
@@ -67,21 +51,6 @@ pub(super) struct Pending(Vec<PendingFile, PENDING_MAX>);
 impl Pending {
     pub(super) fn forget(&mut self, ino: Ino) {
         self.0.retain(|file| file.ino != ino);
-    }
-
-    fn find(&mut self, ino: Ino) -> Option<&mut PendingFile> {
-        self.0.iter_mut().rfind(|file| file.ino == ino)
-    }
-
-    /// Counts a redirect that saves this file's sync, unless it has had too many.
-    pub(super) fn admit_redirect(&mut self, ino: Ino) -> bool {
-        match self.find(ino) {
-            Some(file) if file.redirects < REDIRECTS_MAX => {
-                file.redirects += 1;
-                true
-            }
-            Some(_) | None => false,
-        }
     }
 }
 
@@ -135,18 +104,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn await_not_pending(&mut self, ino: Ino) -> Result<(), Stop> {
         let is_pending = self.is_pending(ino);
         mutant!(WriteBeforeUnseal => let is_pending = false);
-        if !is_pending {
-            return Ok(());
-        }
-
-        self.fs.checksums.sync_costs.on_wait(ino);
-        Err(SYNC.into())
-    }
-
-    /// Waits until a redirect may write to the file, which it may while only checksums are pending.
-    pub(super) fn await_redirectable(&mut self, ino: Ino) -> Result<(), Stop> {
-        let waits = self.fs.pending.find(ino).is_some_and(|file| file.waiting == Waiting::All);
-        if waits { self.await_not_pending(ino) } else { Ok(()) }
+        if is_pending { Err(SYNC.into()) } else { Ok(()) }
     }
 
     /// Sets or clears a seal. That leaves the content, so the task can still be aborted.
@@ -168,7 +126,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Whether writes to the file still wait for a change to become durable.
     pub(super) fn is_pending(&mut self, ino: Ino) -> bool {
         self.forget_synced();
-        self.fs.pending.find(ino).is_some()
+        self.fs.pending.0.iter().any(|file| file.ino == ino)
     }
 
     /// Waits until this many more files can be pending.
@@ -178,13 +136,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Makes a file pending until all changes so far are durable.
-    pub(super) fn note_pending(&mut self, ino: Ino, waiting: Waiting) {
+    pub(super) fn note_pending(&mut self, ino: Ino) {
         let pending = &mut self.fs.pending;
-        let edits = self.cx.items.edits();
-        let file = match pending.find(ino) {
-            Some(old) => PendingFile { edits, waiting: waiting.max(old.waiting), ..*old },
-            None => PendingFile { ino, edits, waiting, redirects: 0 },
-        };
+        let file = PendingFile { ino, edits: self.cx.items.edits() };
 
         // It moves to the end, so that the list stays in the order of `edits`.
         pending.forget(ino);

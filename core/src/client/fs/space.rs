@@ -7,7 +7,7 @@
 //!
 //! * A zeroing fills the holes of its range before it changes a byte or removes a checksum. Only
 //!   shared blocks, and the items of split extents, need space after that.
-//! * Each step that changes bytes [marks](super::versions) the file.
+//! * Each step that changes bytes [stamps](super::versions) the file.
 //! * A call that fails frees the blocks that it has reserved past EOF.
 
 use super::access::{may_add, may_alter};
@@ -99,12 +99,13 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         // Pass the barrier.
         self.drop_capabilities(ino)?;
-        let mut inode = self.file(ino)?;
+        let inode = self.file(ino)?;
         match mode {
+            _ if self.cx.has_marks => {}
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
-            FallocateMode::PunchHole => self.remove_edge_checksums(ino, &mut inode, &bytes)?,
+            FallocateMode::PunchHole => self.remove_edge_checksums(ino, &inode, &bytes)?,
             FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
-                self.remove_checksums(ino, &mut inode, at..end)?;
+                self.remove_checksums(ino, &inode, at..end)?;
                 mutant!(UnwriteNotPending => self.fs.pending.forget(ino));
             }
         }
@@ -178,7 +179,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
         let inode = self.file(ino)?;
-        let mut new = self.marked(inode, !self.is_root())?;
+        let mut new = self.stamped(inode, !self.is_root())?;
         if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
             new.size = new.size.max(end);
         } else if mode != FallocateMode::PunchHole {
@@ -257,10 +258,26 @@ impl OpAttempt<'_, '_, '_, '_> {
             let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
             if patch.old != patch.new {
                 let inode = self.file(ino)?;
+                let bytes = from.0 * BLOCK..inode.size.min((reached.0 + 1) * BLOCK);
+                let mut rests = None;
+                if self.cx.has_marks && patch.online != 0 && !bytes.is_empty() {
+                    // Unwritten blocks are written again in place, and as new data.
+                    let is_rewritten = change == Change::Unwrite;
+                    mutant!(UnwriteUnmarked => let is_rewritten = false);
+                    if is_rewritten {
+                        self.await_mark((ino, &inode), &bytes)?;
+                    }
+                    rests = self.rests((ino, &inode), &bytes)?;
+                }
+
                 let removes_data = patch.online != 0;
                 mutant!(RemappingUnmarked => let removes_data = false);
-                let new = if removes_data { self.marked(inode, !self.is_root())? } else { inode };
-                self.apply_patch(ino, &inode, new, &patch)?;
+                let new = if removes_data { self.stamped(inode, !self.is_root())? } else { inode };
+                self.plan_patch(ino, &inode, new, &patch, true)?;
+                if let Some(rests) = rests {
+                    self.put_rests((ino, &inode), &bytes, rests)?;
+                }
+                self.apply_planned(&patch)?;
             }
             // Do not revisit these blocks: they may get extents again, but only reserved ones.
             self.task.at = Some(reached.0 + 1);

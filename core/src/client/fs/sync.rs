@@ -54,7 +54,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         data_only: bool,
     ) -> Result<Reply, Stop> {
         self.check_handle(ino, handle)?;
-        self.fs.checksums.sync_costs.on_fsync(ino);
         let edits = *self.task.sync.get_or_insert(self.cx.items.edits());
         let synced = if data_only { self.cx.synced.data } else { self.cx.synced.all };
         if synced < edits && self.cx.items.usage().dirty_items > 0 {

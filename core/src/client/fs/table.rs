@@ -29,7 +29,6 @@
 
 use super::Limits;
 use super::Orphan;
-use super::checksums::GapState;
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::op::{Handle, OpError};
 use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached, Usage};
@@ -65,7 +64,8 @@ struct Slot {
     /// If the file has been written: the write error count up to which errors predate that, or were
     /// reported through one of its handles.
     errors_seen: Option<u64>,
-    gaps: GapState,
+    /// Some of its data has no checksum, so it is to be filled in after its last close.
+    has_gaps: bool,
     /// The next slot in the hash chain or the free list.
     next: u32,
 }
@@ -83,7 +83,7 @@ impl Slot {
         scanned: false,
         due_at_close: false,
         errors_seen: None,
-        gaps: GapState::Ignored,
+        has_gaps: false,
         next: NONE,
     };
 
@@ -566,19 +566,24 @@ impl<'m> Table<'m> {
         }
     }
 
-    /// Changes what is known about the gaps in a file's checksums.
-    pub(super) fn update_gaps(&mut self, ino: Ino, update: impl FnOnce(GapState) -> GapState) {
+    /// Records a gap in a file's checksums.
+    pub(super) fn note_gap(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
-            self.slots[id as usize].gaps = update(self.slots[id as usize].gaps);
+            self.slots[id as usize].has_gaps = true;
         }
+    }
+
+    /// Whether gaps were found in a file that is still open.
+    pub(super) fn has_gaps(&self, ino: Ino) -> bool {
+        self.get(ino).is_some_and(|slot| slot.has_gaps)
     }
 
     /// The file of a handle, if it has no other and gaps were found in it. They are reported once.
     pub(super) fn take_gaps(&mut self, handle: Handle) -> Option<Ino> {
         let ino = self.handles[self.opened(handle)?].ino;
-        self.get(ino).filter(|slot| slot.opens == 1 && slot.gaps == GapState::Found)?;
-        self.update_gaps(ino, |_| GapState::Ignored);
-        Some(ino)
+        let id = self.find(ino)?;
+        let slot = &mut self.slots[id as usize];
+        (slot.opens == 1 && core::mem::take(&mut slot.has_gaps)).then_some(ino)
     }
 
     /// Records a move of blocks: the target has the write errors that the source has not reported.

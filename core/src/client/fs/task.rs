@@ -6,6 +6,7 @@
 use super::HOLDS_MAX;
 use super::checksums::ChecksumTask;
 use super::clones::CloneTask;
+use super::marks::Overwrite;
 use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
@@ -26,6 +27,10 @@ pub(super) enum Purpose {
     Request,
     /// Checking that a supposed orphan has no link.
     Confirm(Ino),
+    /// Adding a marked file to the index of marks.
+    IndexMark(Ino),
+    /// Checking whether a file in that index has doubts.
+    FindDoubts(Ino),
     /// Deleting an inode.
     Delete(Ino),
     /// Freeing the speculative preallocation of a file.
@@ -254,6 +259,9 @@ pub struct Task {
     pub(super) is_first_call: bool,
     pub(super) quota: QuotaTask,
     pub(super) checksums: ChecksumTask,
+    pub(super) overwrite: Option<Overwrite>,
+    /// The number of the oldest reading of the list of bad data that is new enough for it.
+    pub(super) bad_data_reading: Option<u64>,
     pub(super) unsharing: Unsharing,
     /// The period of the declaration in which it began to write file data.
     pub(super) period: Option<usize>,
@@ -340,7 +348,7 @@ impl Task {
 
     /// Records the success of a transfer that has asked for sums.
     pub fn summed(&mut self, sums: BlockSums) {
-        self.checksums.sums = sums;
+        self.checksums.on_summed(sums);
         self.transferred(true);
     }
 

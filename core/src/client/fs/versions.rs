@@ -1,21 +1,22 @@
 //! The data version and the mtime, which tell that a file's bytes have changed.
 //!
 //! Backups, the archiver and the caches of other hosts trust these two. But a call can end after
-//! any of its steps: space runs out, the device fails, or the caller is killed. A *mark*, which
+//! any of its steps: space runs out, the device fails, or the caller is killed. A *stamp*, which
 //! raises the version and sets the times, therefore cannot wait for the end of the call. Nor can
 //! it follow the failure, since it could fail for the same reason.
 //!
-//! | bytes change by | the mark is |
+//! | bytes change by | the stamp is |
 //! |---|---|
-//! | a new mapping or size: a redirect, a first write, a punch, a truncation, a clone or a move | part of the same change |
-//! | a transfer to blocks that hold the file's data | a change of its own, before the transfer |
+//! | a new mapping or size: a redirect, a first write, a punch, a truncation, a clone or a move |
+//! part of the same change | | a transfer to blocks that hold the file's data | a change of its
+//! own, before the transfer |
 //!
 //! # Invariants
 //!
-//! * No byte below EOF changes before its mark is applied. The task keeps the file's write lock
-//!   from the mark to the end of the transfer, so no other host reads the old bytes in between.
-//! * A call that clears the set-ID bits does so with its first mark.
-//! * A mark before a transfer need not be durable. Only a [seal](super::seals) covers a crash.
+//! * No byte below EOF changes before its stamp is applied. The task keeps the file's write lock
+//!   from the stamp to the end of the transfer, so no other host reads the old bytes in between.
+//! * A call that clears the set-ID bits does so with its first stamp.
+//! * A stamp before a transfer need not be durable. Only a [seal](super::seals) covers a crash.
 
 use super::pools::admission::Effect;
 use super::{OpAttempt, Stop};
@@ -31,7 +32,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// As [`with_new_data`](Self::with_new_data), for a call that may clear the set-ID bits.
-    pub(super) fn marked(&self, inode: Inode, clear_setid: bool) -> Result<Inode, Stop> {
+    pub(super) fn stamped(&self, inode: Inode, clear_setid: bool) -> Result<Inode, Stop> {
         let mut new = self.with_new_data(inode);
         if clear_setid {
             self.clear_setid(&mut new)?;
@@ -39,15 +40,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(new)
     }
 
-    /// Marks a file whose data the task is about to overwrite in place, and returns its inode. The
+    /// Stamps a file whose data the task is about to overwrite in place, and returns its inode. The
     /// transfer must begin in the same attempt.
-    pub(super) fn mark_before_overwrite(
+    pub(super) fn stamp_before_overwrite(
         &mut self,
         ino: Ino,
         clear_setid: bool,
     ) -> Result<Inode, Stop> {
         let old = self.file(ino)?;
-        let new = self.marked(old, clear_setid)?;
+        let new = self.stamped(old, clear_setid)?;
         assert!(!old.sealed || crate::mutant::is_any_active(), "the barrier has cleared the seal");
 
         let needed_for_data = self.fs.needed_for_data;

@@ -88,7 +88,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(found)
     }
 
-    fn is_entry_of(&self, entry: &BadRange, ino: Ino) -> Result<bool, Stop> {
+    pub(super) fn is_entry_of(&self, entry: &BadRange, ino: Ino) -> Result<bool, Stop> {
         let listed_view = match self.snapshot_view(entry.ino) {
             // Its snapshot has been deleted.
             Err(Stop::Fail(OpError::Stale)) => return Ok(false),
@@ -103,7 +103,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Whether the file has any of the entry's blocks among these blocks of its own.
-    fn has_blocks_of(
+    pub(super) fn has_blocks_of(
         &mut self,
         entry: &BadRange,
         ino: Ino,

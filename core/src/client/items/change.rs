@@ -18,6 +18,7 @@ use super::values::VALUE_BYTES_MAX;
 use super::{BLIND, DIRTY, ItemCache, Key, Miss, Needs, PERSISTENT, TOMBSTONE, marks};
 use crate::block::Chaos;
 use crate::error::Error;
+use crate::mutant;
 
 /// An edit of one item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +35,13 @@ pub enum Edit<'a> {
         /// Its key.
         key: Key,
         /// Its new value.
+        value: &'a [u8],
+    },
+    /// Writes an item whether or not it exists. The key need not be known, but the item is visible.
+    Put {
+        /// Its key.
+        key: Key,
+        /// Its value.
         value: &'a [u8],
     },
     /// Removes an item that must exist.
@@ -63,6 +71,7 @@ impl<'a> Edit<'a> {
         match self {
             Edit::Create { value, .. }
             | Edit::Replace { value, .. }
+            | Edit::Put { value, .. }
             | Edit::CreateBlind { value, .. } => Some(value),
             Edit::Delete { .. } | Edit::DeleteBlind { .. } => None,
         }
@@ -181,7 +190,7 @@ impl ItemCache<'_> {
                     return Err(Stop::Fail(Error::NotFound));
                 }
                 Edit::Create { .. } | Edit::Replace { .. } | Edit::Delete { .. } => {}
-                Edit::CreateBlind { .. } | Edit::DeleteBlind { .. } => {}
+                Edit::Put { .. } | Edit::CreateBlind { .. } | Edit::DeleteBlind { .. } => {}
             }
         }
         Ok(Plan { needs })
@@ -199,6 +208,7 @@ impl ItemCache<'_> {
                     let id = self.find_live(key).expect("planned");
                     self.rewrite(id, Some(value));
                 }
+                Edit::Put { key, value } => self.put(key, value),
                 Edit::Delete { key } => self.delete(key),
                 Edit::CreateBlind { key, value } => self.write_blind(key, Some(value)),
                 Edit::DeleteBlind { key } => self.write_blind(key, None),
@@ -227,6 +237,19 @@ impl ItemCache<'_> {
             None => {
                 self.add_dirty(key, 0, value);
             }
+        }
+    }
+
+    fn put(&mut self, key: &Key, value: &[u8]) {
+        // A run may have an older version, which a deletion must hide.
+        let flags = PERSISTENT;
+        mutant!(PutLeavesNoTombstone => let flags = 0);
+        match self.find(key) {
+            Some(id) => {
+                self.slots[id as usize].flags |= flags;
+                self.rewrite(id, Some(value));
+            }
+            None => self.add_dirty(key, flags, value),
         }
     }
 

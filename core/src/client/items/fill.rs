@@ -215,6 +215,19 @@ impl ItemCache<'_> {
         Ok(())
     }
 
+    /// Caches an item again that may have been evicted, without reading it. The caller must have
+    /// given it this value, and have held its write lock ever since.
+    pub fn recall(&mut self, key: &Key, value: &[u8]) {
+        if self.index.find(key).is_some() {
+            return;
+        }
+        self.make_room(1, chunks_of(value.len()));
+        let slot = self.new_slot(key, PERSISTENT, value);
+        self.probation.push_back(&mut self.links, slot);
+        self.ranges.add(one_key(key));
+        self.touch(slot);
+    }
+
     /// Aborts a fill.
     pub fn fill_abort(&mut self, id: FillId) {
         self.fills.release(id);

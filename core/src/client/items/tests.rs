@@ -433,6 +433,28 @@ fn an_item_that_never_left_the_cache_leaves_no_tombstone() {
     });
 }
 
+/// Puts an item that a run may have, deletes it, and returns the number of dirty items.
+fn dirty_after_put_and_delete() -> u32 {
+    let mut dirty = 0;
+    with_large_cache(|cache| {
+        change(cache, &[Edit::Put { key: key(5), value: b"new" }]);
+        fill(cache, 1, &[(5, b"old")]);
+        assert_eq!(read(cache, 5), Ok(Some(b"new".to_vec())));
+        delete(cache, 5);
+        dirty = cache.usage().dirty_items;
+    });
+    dirty
+}
+
+#[test]
+fn put_without_tombstone_caught() {
+    assert_eq!(dirty_after_put_and_delete(), 1);
+    activate(Some(Mutant::PutLeavesNoTombstone));
+    let dirty = dirty_after_put_and_delete();
+    activate(None);
+    assert_eq!(dirty, 0);
+}
+
 #[test]
 fn blind_items_are_invisible_and_dropped_when_durable() {
     with_large_cache(|cache| {

@@ -34,6 +34,13 @@ impl ItemCache<'_> {
         self.counters.edits
     }
 
+    /// Whether the changes since the last call of [`take_unlogged`](Self::take_unlogged) are about
+    /// to exceed one journal entry.
+    #[must_use]
+    pub fn has_many_unlogged(&self) -> bool {
+        self.unlogged.len >= UNLOGGED_MAX as usize * 3 / 4
+    }
+
     /// Stores the keys of the items changed since the last call in `keys`, unordered, and returns
     /// their number. Returns `None` if there are too many. The list is cleared in either case.
     pub fn take_unlogged(&mut self, keys: &mut [Key]) -> Option<usize> {

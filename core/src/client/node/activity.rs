@@ -48,7 +48,7 @@ impl Cause {
             Park::Synced { .. } | Park::Durable | Park::Committed { .. } => {
                 if engine.transactions.is_sent() { Cause::Leader } else { Cause::Device }
             }
-            Park::Fill { .. } | Park::Reading => Cause::Device,
+            Park::Fill { .. } | Park::Reading | Park::BadData => Cause::Device,
             Park::Lock | Park::Invalidation(_) | Park::Fence => Cause::Locks,
             Park::Closing(_)
             | Park::Inos

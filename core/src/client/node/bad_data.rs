@@ -56,7 +56,10 @@ impl BadDataReports {
     ) {
         match (self.sent.take(), result) {
             // An extent that lies outside the volume is a fault of the metadata.
-            (Some(range), Ok(()) | Err(ErrorCode::Invalid)) => fs.bad_data.remove(&range),
+            (Some(range), Ok(()) | Err(ErrorCode::Invalid)) => {
+                fs.bad_data.remove(&range);
+                fs.known_bad_data.on_reported();
+            }
             (None, _) | (_, Err(_)) => self.not_before = now.plus(RETRY_DELAY),
         }
     }

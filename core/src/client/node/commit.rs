@@ -150,6 +150,8 @@ impl Commit {
         let (items_max, chunks_max) = engine.items.dirty_max();
         let is_wanted = self.is_awaited(mount, syncs, engine)
             || engine.journal.is_transaction_wanted()
+            // Overwrites leave their checksums unlogged, even when they are synced.
+            || (!engine.fs.marks.is_empty() && engine.items.has_many_unlogged())
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || engine.loans.is_transaction_wanted()

@@ -29,6 +29,8 @@ pub struct MountTiming {
     pub retry: Duration,
     /// Interval between scans for unlinked inodes that no client uses.
     pub orphan_scan: Duration,
+    /// A region of a file stays marked for one to two such periods after its last overwrite.
+    pub mark_period: Duration,
     /// Base interval between an idle client's empty transactions while other clients commit. They
     /// let the change feeds advance.
     pub empty_commit: Duration,
@@ -47,6 +49,7 @@ impl MountTiming {
         redial_max: Duration::from_secs(2),
         retry: Duration::from_millis(500),
         orphan_scan: Duration::from_secs(60),
+        mark_period: Duration::from_secs(30),
         empty_commit: Duration::from_secs(1),
         discard: None,
     };
@@ -66,12 +69,22 @@ impl MountTiming {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let MountTiming {
-            lease, renew, redial, redial_max, retry, orphan_scan, empty_commit, ..
+            lease,
+            renew,
+            redial,
+            redial_max,
+            retry,
+            orphan_scan,
+            mark_period,
+            empty_commit,
+            ..
         } = *self;
         // The lease must survive two lost renewals.
         renew.saturating_mul(3) <= lease
             && redial <= redial_max
-            && [renew, redial, retry, orphan_scan, empty_commit].iter().all(|time| !time.is_zero())
+            && [renew, redial, retry, orphan_scan, mark_period, empty_commit]
+                .iter()
+                .all(|time| !time.is_zero())
     }
 }
 

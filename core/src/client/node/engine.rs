@@ -9,6 +9,7 @@ use super::limits::MountLimits;
 use super::slots::Slots;
 use crate::arena::Arena;
 use crate::client::compact::Compactor;
+use crate::client::fs::marks::{Cleared, Selection};
 use crate::client::fs::{Context, Fs, Step, Task, Wait};
 use crate::client::items::ItemCache;
 use crate::client::journal::Journal;
@@ -49,6 +50,7 @@ macro_rules! context {
             volume: $engine.space,
             sync_policy: $engine.config.sync_policy,
             has_checksums: $engine.config.volume.has_checksums(),
+            has_marks: $engine.config.volume.has_marks(),
             checksum_policy: $engine.config.checksum_policy,
             shown_snapshots: $engine.config.shown_snapshots,
             has_clones: $engine.config.volume.has_clones(),
@@ -166,6 +168,12 @@ impl<'m> Engine<'m> {
         let _ = self.fs.run(&mut cx, &mut Task::for_request(), request);
     }
 
+    /// Clears marks. Like a forget, that never waits.
+    pub(super) fn clear_marks(&mut self, now: Instant, selection: Selection) -> Cleared {
+        let mut cx = Context { reader: None, ..context!(self, now, self.slots.count()) };
+        self.fs.clear_marks(&mut cx, selection)
+    }
+
     /// Releases all that the operation in a slot holds, because it is aborted.
     pub(super) fn end_task(&mut self, now: Instant, at: usize) {
         self.fs.end_task(&mut context!(self, now, at as u32), &mut self.slots.body(at).task);
@@ -208,6 +216,7 @@ impl<'m> Engine<'m> {
         self.items.usage().dirty_items > 0
             || self.loans.has_uncommitted()
             || self.locks.needs_commit()
+            || !self.fs.marks.is_empty()
             || !self.journal.is_void()
     }
 

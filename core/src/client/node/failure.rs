@@ -79,9 +79,13 @@ impl<'m> Mount<'m> {
             return;
         });
         self.engine.locks.invalidate_copies();
-        if is_initializing {
+
+        // The next commit would have checksums of overwrites that no mark covers.
+        let is_exposed = !self.engine.is_synced(self.engine.fs.marks.exposed_edits());
+        if is_initializing || is_exposed {
             self.refuse(now, Refusal::LostWrite);
         }
+        self.engine.fs.abandon_marks();
         self.engine.counters.flushes_failed += 1;
         if self.has_ended() {
             // The successor's platform reports this loss for each unsynced inode, and no others.

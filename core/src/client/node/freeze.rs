@@ -251,7 +251,10 @@ impl Freeze {
 fn is_committed(engine: &Engine<'_>) -> bool {
     let is_dirty = engine.is_dirty();
     mutant!(FreezeBeforeCommit => let is_dirty = false);
+    let has_marks = !engine.fs.marks.is_empty();
+    mutant!(MarkOutlivesFreeze => let has_marks = false);
     !is_dirty
+        && !has_marks
         && !engine.locks.needs_commit()
         && engine.transactions.is_idle()
         && !engine.journal.is_writing()

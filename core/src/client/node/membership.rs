@@ -182,7 +182,8 @@ impl Membership {
             Lifecycle::Leaving if !is_quiescing => {
                 let is_idle = engine.transactions.is_idle() && !engine.journal.is_writing();
                 // The leader needs the client's answer to the end of a freeze.
-                if !is_idle || engine.is_dirty() || !work.has_freed || mount.is_freezing {
+                let is_committed = !engine.is_dirty() && engine.fs.marks.is_empty();
+                if !is_idle || !is_committed || !work.has_freed || mount.is_freezing {
                     return Next::Idle;
                 }
                 engine.loans.close();

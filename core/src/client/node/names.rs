@@ -17,7 +17,7 @@ pub(super) fn awaited_name(stage: Stage, has_lease: bool) -> Option<&'static str
 
 fn park_name(park: &Park) -> &'static str {
     match park {
-        Park::Fill { .. } | Park::Reading => "metadata-read",
+        Park::Fill { .. } | Park::Reading | Park::BadData => "metadata-read",
         Park::Durable | Park::Committed { .. } => "transaction",
         Park::Synced { .. } => "sync",
         Park::Batch => "transaction-snapshot",

@@ -28,13 +28,17 @@ use queue::{QUERY_MAX, Queue};
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
-/// The scan for orphans that crashes have left, one inode at a time.
+const FIRST_KEY: Key = Key::orphan(Ino(0));
+/// The index of marks follows that of orphans.
+const LAST_KEY: Key = Key::marked(Ino(u64::MAX));
+
+/// The scan for the orphans and the marks that crashes have left, one inode at a time.
 #[derive(Debug, Clone, Copy)]
 struct Scan {
     /// The time at which it continues.
     at: Instant,
-    /// The first inode not yet covered by this round.
-    from: Ino,
+    /// The first key not yet covered by this round.
+    from: Key,
     is_searching: bool,
 }
 
@@ -52,7 +56,7 @@ impl Orphans {
     pub(super) fn new(timing: &MountTiming) -> Orphans {
         Orphans {
             queue: Queue::default(),
-            scan: Scan { at: Instant(0), from: Ino(0), is_searching: false },
+            scan: Scan { at: Instant(0), from: FIRST_KEY, is_searching: false },
             retry: timing.retry,
             scan_interval: timing.orphan_scan,
         }
@@ -88,8 +92,7 @@ impl Orphans {
             return Next::Idle;
         }
         if self.scan.at <= now {
-            let bytes = |ino| key_bytes(&Key::orphan(ino));
-            let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
+            let range = Range { first: key_bytes(&self.scan.from), last: key_bytes(&LAST_KEY) };
             if engine.reader.search(range).is_ok() {
                 self.scan.is_searching = true;
                 return Next::Again;
@@ -141,7 +144,7 @@ impl Orphans {
     pub(super) fn restart_scan(&mut self, now: Instant) {
         self.scan.at = self.scan.at.min(now);
         if !self.scan.is_searching {
-            self.scan.from = Ino(0);
+            self.scan.from = FIRST_KEY;
         }
     }
 
@@ -161,10 +164,16 @@ impl Orphans {
                 if !engine.fs.uses(ino) && engine.slots.deleting().all(|at| at != ino) {
                     self.queue.add(now, Orphan { ino, is_certain: false });
                 }
-                self.scan.from = Ino(ino.0.saturating_add(1));
+                self.scan.from = Key::orphan(Ino(ino.0.saturating_add(1)));
+            }
+            Some(Ok(ItemKey::Marked(ino))) => {
+                if engine.fs.on_mark_scanned(ino) {
+                    self.queue.add(now, Orphan { ino, is_certain: false });
+                }
+                self.scan.from = Key::marked(Ino(ino.0.saturating_add(1)));
             }
             Some(_) | None => {
-                self.scan.from = Ino(0);
+                self.scan.from = FIRST_KEY;
                 self.scan.at = now.plus(self.scan_interval);
             }
         }

@@ -23,6 +23,7 @@ use crate::reservation::{Mode, Passage, Registration};
 use core::ops::Range;
 use core::time::Duration;
 use outrider_hal::Instant;
+use outrider_hal::IoError;
 
 /// The time for which a request continues after a signal. Most signals are handled, by programs
 /// that do not expect EINTR from files; a killed process waits no longer than this.
@@ -153,6 +154,9 @@ impl<'m> Mount<'m> {
         };
         match (self.engine.slots.stage(at), resume) {
             (Stage::Transferring, Resume::Transferred(result)) => {
+                if result == Err(IoError::Mismatch) {
+                    self.engine.fs.on_write_refused(&mut self.engine.slots.body(at).task);
+                }
                 self.on_transferred(at, result.is_ok());
             }
             (Stage::Transferring, Resume::Summed(sums)) => {

@@ -140,6 +140,7 @@ impl Mount<'_> {
             actions: _,
             flushes: _,
             initializing: _,
+            mark_periods: _,
             reload: _,
             trace: _,
             fast_streak: _,

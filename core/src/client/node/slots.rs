@@ -77,6 +77,8 @@ pub(super) enum Park {
     Account,
     /// The leader's list of snapshots.
     Snapshots,
+    /// The platform's reading of the list of bad data.
+    BadData,
     /// The leader's answer whether cloned blocks are still shared.
     Unshare,
     /// Fresh statfs figures.
@@ -121,7 +123,10 @@ impl Park {
     /// Whether the wait ends without the help of other hosts, so that an operation stays active.
     fn is_local(&self) -> bool {
         mutant!(WaiterStaysActive => return true);
-        matches!(self, Park::Fill { .. } | Park::Batch | Park::Reading | Park::Until(_))
+        matches!(
+            self,
+            Park::Fill { .. } | Park::Batch | Park::Reading | Park::BadData | Park::Until(_)
+        )
     }
 }
 
@@ -664,6 +669,7 @@ impl<'m> Slots<'m> {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
             Wait::Synced { data_only } => Park::Synced { data_only },
+            Wait::Again => return self.set_stage(at, Stage::Ready),
             Wait::Batch => Park::Batch,
             Wait::Lock(_) => Park::Lock,
             Wait::Busy(ino) => return self.park_busy(at, ino),
@@ -672,6 +678,7 @@ impl<'m> Slots<'m> {
             Wait::Account => Park::Account,
             Wait::Declared => Park::Declared,
             Wait::Fence => Park::Fence,
+            Wait::BadData => Park::BadData,
             Wait::Unshare => Park::Unshare,
             Wait::Snapshots => Park::Snapshots,
             Wait::Space(_) => unreachable!("handled by await_space"),

@@ -25,6 +25,8 @@ pub const CHECKSUMS_ON: u32 = 1;
 pub const CHECKSUMS_EXCLUDED: u32 = 2;
 /// In [`ChecksumRecord::flags`]: the inode is a directory.
 pub const CHECKSUMS_DIRECTORY: u32 = 4;
+/// In [`ChecksumRecord::flags`]: the file has [doubts](crate::format::marks), which `Add` settles.
+pub const CHECKSUMS_DOUBTED: u32 = 8;
 /// In [`PieceRecord::flags`]: other files may share its first extent.
 pub const PIECE_CLONED: u32 = 1;
 
@@ -43,7 +45,8 @@ crate::record! {
         added: U64,
         /// The bytes that one checksum covers; 0 if the inode has no unit.
         unit_bytes: U32,
-        /// [`CHECKSUMS_ON`], [`CHECKSUMS_EXCLUDED`] and [`CHECKSUMS_DIRECTORY`].
+        /// [`CHECKSUMS_ON`], [`CHECKSUMS_EXCLUDED`], [`CHECKSUMS_DIRECTORY`] and
+        /// [`CHECKSUMS_DOUBTED`].
         flags: U32,
         /// The offset of the unit that the first bit of `corrupt` stands for.
         corrupt_from: U64,
@@ -101,9 +104,9 @@ pub enum ChecksumAction {
     /// Also reads up to [`PIECE_BYTES`] of protected data from the device, and compares it. A
     /// mismatch is in the reply. An unreadable block gives [`Io`](super::OpError::Io).
     Verify,
-    /// Computes the missing checksums from the device. From offset 0, it first turns the file's
-    /// checksums on. [`Busy`](super::OpError::Busy) if an evicted client may still write the file,
-    /// or if its checksums were turned off since then.
+    /// Settles the file's doubts, and computes the missing checksums from the device. From offset
+    /// 0, it first turns the file's checksums on. [`Busy`](super::OpError::Busy) if an evicted
+    /// client may still write the file, or if its checksums were turned off since then.
     Add {
         /// The unit to use or to pass on. A change drops the old checksums without verifying them.
         unit: Option<Unit>,
@@ -120,6 +123,19 @@ impl ChecksumOp {
     pub fn writes(&self) -> bool {
         matches!(self.action, ChecksumAction::Add { .. } | ChecksumAction::Off)
     }
+}
+
+/// Units in a doubt that did not match, and have got new checksums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Settled {
+    /// The file.
+    pub ino: Ino,
+    /// Their number.
+    pub units: u64,
+    /// The offset of the first.
+    pub start: u64,
+    /// The end of the last.
+    pub end: u64,
 }
 
 /// A unit that did not match its checksum, even when it was read again.

@@ -2,10 +2,13 @@
 
 use crate::format::checksums::{Unit, block_sum};
 use crate::format::extent::Extent;
+use crate::format::key::FileBlock;
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::client::epochs::Epochs;
 use crate::mutant;
+use core::ops::Range;
 use heapless::Vec;
+use outrider_hal::IoError;
 
 /// Maximum number of ranges in one [`Transfer`]. The rest goes into the next one.
 pub const IO_RANGES_MAX: usize = 16;
@@ -37,12 +40,17 @@ pub struct Transfer {
     /// The file's unit, if the transfer must end with [`Summed`](super::Resume::Summed). Such a
     /// read covers whole units, so it can begin before its request and end after it.
     pub sums: Option<Unit>,
+    /// For a read of one unit: some of its bytes, by their offsets in it. The [sums](Self::sum)
+    /// then end with the checksum of only those.
+    pub singled_out: Option<Range<u32>>,
     /// For a write or a zeroing that is redirected from shared blocks: the data around its only
     /// range. Such a transfer never uses write-behind.
     pub copy: Option<BlockCopy>,
     /// For a write or a zeroing: what is known of the blocks that it changes in part. The platform
     /// merges only old contents that it [accepts](Self::accepts_old).
     pub old_sums: Vec<OldSum, 2, u8>,
+    /// The platform sets this once it may have written a part of it.
+    pub may_have_begun: bool,
 }
 
 /// The sum that the old contents of a block must have.
@@ -86,9 +94,17 @@ impl Transfer {
             extends: false,
             file_bytes,
             sums: None,
+            singled_out: None,
             copy: None,
             old_sums: Vec::new(),
+            may_have_begun: false,
         }
+    }
+
+    /// The error with which it ends if it accepts no copy of a block's old contents.
+    #[must_use]
+    pub fn refusal(&self) -> IoError {
+        if self.may_have_begun { IoError::Device } else { IoError::Mismatch }
     }
 
     /// Whether a write may merge its data into this copy of a whole block. If a cached copy is
@@ -105,16 +121,19 @@ impl Transfer {
     /// to change that memory. `None` if the data is too short.
     #[must_use]
     pub fn sum(&self, base: u64, data: &[u8]) -> Option<BlockSums> {
+        let bytes_at =
+            |at: u64, len: u32| data.get(at.checked_sub(base)? as usize..)?.get(..len as usize);
         let mut sums = BlockSums::new();
         for range in &self.ranges {
-            let bytes =
-                data.get(range.at.checked_sub(base)? as usize..)?.get(..range.len as usize)?;
-            let at = (range.at % BLOCK_BYTES as u64) as usize;
-            let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - at));
-            sums.push(block_sum(at, head)).ok()?;
-            for block in rest.chunks(BLOCK_BYTES) {
-                sums.push(block_sum(0, block)).ok()?;
-            }
+            push_sums(&mut sums, range.at, bytes_at(range.at, range.len)?)?;
+        }
+
+        if let Some((unit, part)) = self.sums.zip(self.singled_out.as_ref()) {
+            let at = self.ranges.first()?.at + u64::from(part.start);
+            let mut of_part = BlockSums::new();
+            push_sums(&mut of_part, at, bytes_at(at, part.end - part.start)?)?;
+            let first = FileBlock(at / BLOCK_BYTES as u64);
+            sums.push(unit.combine(at / unit.bytes(), first, &of_part)).ok()?;
         }
         Some(sums)
     }
@@ -134,6 +153,14 @@ impl Transfer {
             Direction::Zero => true,
         }
     }
+}
+
+/// Appends the sum of each block of these bytes, which are at this offset of their file.
+fn push_sums(sums: &mut BlockSums, at: u64, bytes: &[u8]) -> Option<()> {
+    let within = (at % BLOCK_BYTES as u64) as usize;
+    let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - within));
+    sums.push(block_sum(within, head)).ok()?;
+    rest.chunks(BLOCK_BYTES).try_for_each(|block| sums.push(block_sum(0, block)).ok())
 }
 
 /// The direction of a transfer.

@@ -108,7 +108,7 @@ impl LockClient<'_> {
             return None;
         }
 
-        if lock.is_dirty(self.durable) {
+        if lock.is_dirty(self.durable) || lock.has_marks {
             return if notified { None } else { Some(Phase::Drain { notified: true }) };
         }
 
@@ -154,7 +154,7 @@ impl LockClient<'_> {
                 Some(lock.entries_cached_until(to))
             }
             Some(Revoke { phase: Phase::Drain { .. }, to, .. })
-                if !lock.users_beyond(to) && !lock.is_dirty(self.durable) =>
+                if !lock.users_beyond(to) && !lock.is_dirty(self.durable) && !lock.has_marks =>
             {
                 (!lock.has_unbounded_beyond(to)).then(|| lock.cached_until(to))
             }
@@ -174,6 +174,39 @@ impl LockClient<'_> {
                 unreachable!("this phase has no action")
             }
         }
+    }
+
+    /// Has a revoke of this write lock wait for [`on_marks_cleared`](Self::on_marks_cleared), once
+    /// no operation can write under it any more.
+    pub fn note_marks(&mut self, name: &LockName) {
+        let slot = self.table.find(name).expect("the lock is held");
+        self.locks[slot as usize].has_marks = true;
+    }
+
+    /// Whether a revoke of the lock has to wait for that.
+    #[must_use]
+    pub fn has_marks(&self, name: &LockName) -> bool {
+        self.table.find(name).is_some_and(|slot| self.locks[slot as usize].has_marks)
+    }
+
+    /// Whether an operation uses the lock for writing.
+    #[must_use]
+    pub fn has_writers(&self, name: &LockName) -> bool {
+        self.table.find(name).is_some_and(|slot| self.locks[slot as usize].users_beyond(Mode::Read))
+    }
+
+    /// Whether items can be changed under the lock without a wait.
+    #[must_use]
+    pub fn is_writable(&self, name: &LockName) -> bool {
+        let lock = self.table.find(name).map(|slot| &self.locks[slot as usize]);
+        lock.is_some_and(|lock| lock.mode.writes() && lock.revoke.is_none())
+    }
+
+    /// Ends the wait for the marks under a lock.
+    pub fn on_marks_cleared(&mut self, now: Instant, name: &LockName) {
+        let slot = self.table.find(name).expect("the lock is held");
+        self.locks[slot as usize].has_marks = false;
+        self.advance(now, slot);
     }
 
     /// Transactions up to this one are durable.
@@ -201,7 +234,7 @@ impl LockClient<'_> {
         let Some(slot) = self.table.find(name) else { return };
         let is_issued = !self.in_actions[slot as usize].is_listed();
         let lock = &mut self.locks[slot as usize];
-        let is_dirty = lock.is_dirty(self.durable);
+        let is_dirty = lock.is_dirty(self.durable) || lock.has_marks;
         let Some(revoke) = &mut lock.revoke else { return };
         if revoke.phase != Phase::DropItems || !is_issued {
             return;
@@ -227,6 +260,8 @@ impl Lock {
     /// Lowers the mode. It then differs from the server's record, which makes the release due.
     fn end_revoke(&mut self, to: Mode) {
         assert!(!self.users_beyond(to), "no operation uses a mode that is released");
+
+        assert!(!self.has_marks, "no mark is relied on without the write lock");
 
         self.mode = to;
         self.revoke = None;

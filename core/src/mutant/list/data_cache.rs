@@ -41,8 +41,6 @@ macro_rules! with_data_cache_mutants {
             CopyOutlivesChecksum,
             /// So does that of another mount, if the file's version stays the same.
             RemovalUnannounced,
-            /// The read of a margin caches a block while a write to a virtual disk changes it.
-            PieceCachedBesideWrite,
             /// A block loses its checksum because a cached copy has matched it.
             CachedCopyVouches,
             /// A checksum is computed from a single read.

@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 const LIMITS_INTERVAL: Duration = Duration::from_mins(5);
 const SCRUB_INTERVAL: Duration = Duration::from_hours(24);
 const SCRUB_AGE: [&str; 2] = ["--min-age", "30"];
-const SCRUB_DATA: [&str; 3] = ["--data", "--add-idle", "7d"];
+const SCRUB_DATA: [&str; 1] = ["--data"];
 /// With 1, there were bad blocks, but nothing is lost and the leader rewrites them.
 const SCRUB_SUCCESS: [i32; 2] = [0, 1];
 const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);

@@ -107,7 +107,7 @@ impl Error {
 fn describe(error: IoError) -> &'static str {
     match error {
         IoError::OutOfRange => "past the end",
-        IoError::Device => "I/O error",
+        IoError::Device | IoError::Mismatch => "I/O error",
         IoError::Unsupported => "not supported, or read-only",
     }
 }

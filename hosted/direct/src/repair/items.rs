@@ -36,6 +36,7 @@ mod extents;
 mod holes;
 mod inodes;
 mod input;
+mod marks;
 mod paths;
 mod sharing;
 mod survey;
@@ -59,6 +60,7 @@ use work::Work;
 /// Reads the items and plans their corrections. Nothing is written.
 pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Plan, Error> {
     let mut view = View::new(blocks, input.sources, input.name_key);
+    view.has_marks = input.has_marks;
     let mut survey = survey::run(&mut view, input)?;
     let mut work = Work::new(view, input);
     for ino in &survey.suspects {
@@ -73,6 +75,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     let space = extents::decide(&mut work, survey.data, survey.sharing)?;
     inodes::remove_without_data(&mut work)?;
     checksums::decide(&mut work)?;
+    marks::decide(&mut work)?;
     xattrs::decide(&mut work)?;
 
     let highest = work.inos().into_iter().rfind(|ino| input::is_usable(ino.0));

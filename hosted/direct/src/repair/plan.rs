@@ -305,6 +305,7 @@ impl Request<'_> {
             in_use: &state.in_use,
             blocks_kept_free: Floors::of(&cx.volume).data() + reserve_blocks(&cx.volume.volume()),
             has_quotas: cx.volume.has_feature(INCOMPAT_QUOTAS),
+            has_marks: cx.volume.has_marks(),
             has_reused_blocks: state.has_reused_blocks,
             next_ino: state.next.ino,
             next_seq: state.next.seq,

@@ -223,6 +223,7 @@ changes! {
     Closed "closed" "only root can enter it, because files may show the data of other files",
     ItemsRemoved "items_removed" "items that did not belong to it were removed",
     ChecksumsRemoved "checksums_removed" "checksums that may be outdated were removed",
+    ChecksumsDoubted "checksums_doubted" "data that does not match its checksum will get a new one",
     EntryRebuilt "entry_rebuilt" "a directory entry was rebuilt from its other copies",
     EntriesChanged "entries_changed" "repair added, removed or changed entries of the directory",
     CountsCorrected "counts_corrected" "its link count, size or counters were corrected",
@@ -235,6 +236,7 @@ impl Change {
         matches!(
             self,
             Change::ChecksumsRemoved
+                | Change::ChecksumsDoubted
                 | Change::EntryRebuilt
                 | Change::EntriesChanged
                 | Change::CountsCorrected

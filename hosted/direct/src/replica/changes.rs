@@ -22,7 +22,7 @@ impl UserChanges {
     pub fn is_one(&mut self, key: &Key, values: [Option<&[u8]>; 2]) -> bool {
         match ItemKey::parse(key) {
             Ok(ItemKey::Quota(quota)) => matches!(quota, QuotaKey::Limits(_)),
-            Ok(ItemKey::Checksums { .. }) => false,
+            Ok(ItemKey::Checksums { .. } | ItemKey::Mark(_)) => false,
             Ok(ItemKey::Inode(ino)) => {
                 let inodes = values.map(|value| value.map(Inode::parse));
                 if inodes.iter().flatten().all(|found| found.is_ok_and(|inode| inode.nlink == 0)) {

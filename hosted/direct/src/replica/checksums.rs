@@ -14,6 +14,7 @@ use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit, block_sum
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Inode;
 use outrider_core::format::key::{FileBlock, Key};
+use outrider_core::format::marks::Mark;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
 use std::collections::BTreeSet;
@@ -37,11 +38,20 @@ struct Part {
     bytes: u16,
 }
 
+/// A unit whose checksum is in force.
+#[derive(Clone, Copy)]
+struct Expected {
+    ino: Ino,
+    unit: Unit,
+    checksum: u32,
+    /// It lies in a doubt. So it passes if it matches, and otherwise counts as unchecked.
+    is_in_doubt: bool,
+}
+
 /// Units whose checksums are in force.
 #[derive(Clone, Default)]
 pub(super) struct Batch {
-    /// The file, the size and the expected checksum of each unit.
-    units: Vec<(Ino, Unit, u32)>,
+    units: Vec<Expected>,
     parts: Vec<Part>,
 }
 
@@ -60,9 +70,16 @@ impl Batch {
         self.parts[nth..].iter().map(|part| Extent::new(part.blkno, 1))
     }
 
+    /// Those of them whose verification proves them right or wrong.
+    pub(super) fn undoubted_blocks_from(&self, nth: usize) -> impl Iterator<Item = Extent> {
+        let parts = self.parts[nth..].iter();
+        let undoubted = parts.filter(|part| !self.units[part.unit as usize].is_in_doubt);
+        undoubted.map(|part| Extent::new(part.blkno, 1))
+    }
+
     /// The file of each block.
     pub(super) fn inos(&self) -> impl Iterator<Item = Ino> {
-        self.parts.iter().map(|part| self.units[part.unit as usize].0)
+        self.parts.iter().map(|part| self.units[part.unit as usize].ino)
     }
 
     /// Takes out the units that have any of these blocks.
@@ -93,15 +110,17 @@ impl Batch {
 
             for part in parts {
                 let bytes = &blocks[(part.blkno.0 - first.0) as usize].0[..part.bytes.into()];
-                let (_, unit, _) = self.units[part.unit as usize];
+                let Expected { unit, .. } = self.units[part.unit as usize];
                 let position = FileBlock(part.position.into());
                 sums[part.unit as usize] ^= unit.combine(0, position, &[block_sum(0, bytes)]);
             }
         }
 
         let is_sound =
-            |part: &mut Part| sums[part.unit as usize] == self.units[part.unit as usize].2;
-        self.parts.extract_if(.., is_sound).map(|part| part.blkno).collect()
+            |part: &mut Part| sums[part.unit as usize] == self.units[part.unit as usize].checksum;
+        let sound = self.parts.extract_if(.., is_sound).map(|part| part.blkno).collect();
+        self.parts.retain(|part| !self.units[part.unit as usize].is_in_doubt);
+        sound
     }
 }
 
@@ -111,6 +130,7 @@ pub(super) struct Checksums<'a, 'd> {
     inodes: Lookups<'a>,
     extents: Lookups<'a>,
     sums: Lookups<'a>,
+    marks: Lookups<'a>,
 }
 
 /// A file whose checksums are on.
@@ -130,8 +150,8 @@ impl Checked {
 
 impl<'a, 'd> Checksums<'a, 'd> {
     pub(super) fn new(items: &'a Items<'d>, manifest: &'a Manifest) -> Checksums<'a, 'd> {
-        let [inodes, extents, sums] = [manifest; 3].map(Lookups::new);
-        Checksums { items, inodes, extents, sums }
+        let [inodes, extents, sums, marks] = [manifest; 4].map(Lookups::new);
+        Checksums { items, inodes, extents, sums, marks }
     }
 
     /// The file with this number, if its checksums are on.
@@ -139,6 +159,25 @@ impl<'a, 'd> Checksums<'a, 'd> {
         let value = self.inodes.get(&Key::inode(ino).into(), &|blkno| self.items.read(blkno))?;
         let Some(inode) = value.and_then(|value| Inode::parse(value).ok()) else { return Ok(None) };
         Ok(inode.checksums.active_unit().map(|unit| Checked { ino, size: inode.size, unit }))
+    }
+
+    /// An item with its single sums. An invalid part counts as missing.
+    fn item(&mut self, ino: Ino, index: u64) -> Result<ChecksumItem, Error> {
+        let items = self.items;
+        let mut item = ChecksumItem::EMPTY;
+        let mut from = Key::checksums(ino, index);
+        let last = Key::single_sum(ino, (index + 1) * ITEM_UNITS - 1);
+
+        while from <= last {
+            let merge = |key: &Key, value: &[u8]| {
+                let _ = item.merge(key.fourth.checked_sub(1), value);
+                key.fourth
+            };
+            let found = self.sums.first(from..=last, &|blkno| items.read(blkno), merge)?;
+            let Some(fourth) = found else { break };
+            from.fourth = fourth + 1;
+        }
+        Ok(item)
     }
 
     /// Adds those of a file's units that have checksums in force, until the batch is full. Leaves
@@ -152,6 +191,8 @@ impl<'a, 'd> Checksums<'a, 'd> {
         let items = self.items;
         let unit_blocks = unit.blocks();
         let read = |blkno| items.read(blkno);
+        let mark = self.marks.get(&Key::mark(ino).into(), &read)?;
+        let mark = mark.and_then(|value| Mark::parse(value).ok()).map(Mark::abandoned);
         let end_block = size.div_ceil(BLOCK_BYTES as u64).min(FileBlock::MAX.0 + 1);
         units.end = units.end.min(end_block.div_ceil(unit_blocks));
 
@@ -159,9 +200,10 @@ impl<'a, 'd> Checksums<'a, 'd> {
             let index = units.start / ITEM_UNITS;
             let these = units.start..units.end.min((index + 1) * ITEM_UNITS);
             units.start = these.end;
-            let value = self.sums.get(&Key::checksums(ino, index).into(), &read)?;
-            let item = value.and_then(|value| ChecksumItem::parse(value).ok());
-            let Some(item) = item else { continue };
+            let item = self.item(ino, index)?;
+            if item == ChecksumItem::EMPTY {
+                continue;
+            }
 
             // Walk the extents of the units that this item covers.
             let mut at = these.start * unit_blocks;
@@ -179,7 +221,11 @@ impl<'a, 'd> Checksums<'a, 'd> {
                 for block in mapped.first.max(at)..after.min(end) {
                     let Some(sum) = item.get(block / unit_blocks) else { continue };
                     if last_unit.replace(block / unit_blocks) != Some(block / unit_blocks) {
-                        batch.units.push((ino, unit, sum));
+                        batch.units.push(Expected { ino, unit, checksum: sum, is_in_doubt: false });
+                    }
+                    let offset = block * BLOCK_BYTES as u64;
+                    if mark.is_some_and(|mark| mark.excuses(offset, mapped.written())) {
+                        batch.units.last_mut().expect("the unit was added").is_in_doubt = true;
                     }
                     batch.parts.push(Part {
                         blkno: mapped.blocks.start().plus(block - mapped.first),
@@ -216,7 +262,7 @@ pub(super) fn unchecked_data(
         while !units.is_empty() {
             let mut batch = Batch::default();
             checksums.add(file, &mut units, &mut batch)?;
-            for block in batch.blocks_from(0) {
+            for block in batch.undoubted_blocks_from(0) {
                 checked.insert(block);
             }
         }

@@ -22,7 +22,7 @@ use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::block::Volume;
 use outrider_core::format::btree::Node;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FileExtent, Mapping};
+use outrider_core::format::item::{FileExtent, Mapping, Written};
 use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
@@ -65,9 +65,15 @@ pub(super) struct Mapped {
     pub(super) first: u64,
     pub(super) blocks: Extent,
     pub(super) birth: Era,
+    is_cloned: bool,
 }
 
 impl Mapped {
+    /// The mapping of its first block.
+    pub(super) fn written(&self) -> Written {
+        Written { at: self.blocks.start(), is_cloned: self.is_cloned, birth: self.birth }
+    }
+
     /// Those of its blocks that are in `part`, which overlaps it.
     pub(super) fn within(&self, part: &Range<u64>) -> Mapped {
         let all = range(self.blocks);
@@ -189,7 +195,8 @@ impl<'d> Items<'d> {
         let found = FileExtent::parse(last, value).ok()?;
         let Mapping::Data(data) = found.mapping else { return None };
         let blocks = Extent::new(data.at, found.len);
-        let mapped = Mapped { ino, first: found.first().0, blocks, birth: data.birth };
+        let Written { birth, is_cloned, .. } = data;
+        let mapped = Mapped { ino, first: found.first().0, blocks, birth, is_cloned };
         blocks.is_inside(self.volume.blocks()).then_some(mapped)
     }
 

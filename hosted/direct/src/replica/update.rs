@@ -73,9 +73,9 @@ impl Changes {
 
     /// Adds the units whose checksums are new or different in the checksum item `index`. `values`
     /// has the item before and after.
-    fn add_units(&mut self, index: u64, values: [Option<&[u8]>; 2]) {
+    fn add_units(&mut self, index: u64, single: Option<u8>, values: [Option<&[u8]>; 2]) {
         let [old, new] = values.map(|value| {
-            let item = value.and_then(|value| ChecksumItem::parse(value).ok());
+            let item = value.and_then(|value| ChecksumItem::parse_part(single, value).ok());
             item.unwrap_or(ChecksumItem::EMPTY)
         });
 
@@ -243,8 +243,8 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             if let Some(new) = new {
                 file.added.push(new);
             }
-            if let Ok(ItemKey::Checksums { index, .. }) = ItemKey::parse(key) {
-                file.add_units(index, values);
+            if let Ok(ItemKey::Checksums { index, single, .. }) = ItemKey::parse(key) {
+                file.add_units(index, single, values);
             }
             Ok(())
         })?;
@@ -375,7 +375,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
                 while !units.is_empty() {
                     let before = batch.len();
                     checksums.add(file, &mut units, &mut batch)?;
-                    for block in batch.blocks_from(before) {
+                    for block in batch.undoubted_blocks_from(before) {
                         this.plan.remove(block);
                     }
 

@@ -90,6 +90,7 @@ impl Files {
         found: &mut Found,
     ) -> Result<()> {
         let Checksums { protected, unprotected, ref pieces, .. } = *shown;
+        found.has_doubts |= shown.has_doubts;
         if pieces.is_empty() && protected > 0 {
             // The mount has no digests.
             return self.verify_range(ino, bytes, found);

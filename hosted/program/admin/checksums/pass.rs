@@ -71,7 +71,9 @@ impl Inodes {
 fn explain(error: Error) -> String {
     match error {
         Error::NotSupported => "the volume lacks the feature; run outrider enable checksums".into(),
-        Error::Busy => "it is locked, exported or being written; try again when it is idle".into(),
+        Error::Busy => "it waits for the fence of a host, or is in doubt and has the entry `more` \
+                        in outrider bad-data list; see outrider status"
+            .into(),
         Error::Invalid => "only regular files and directories have checksums".into(),
         error => error.to_string(),
     }
@@ -249,6 +251,12 @@ impl Pass {
             }
             Err(error) => Some(volume.stat(ROOT).map(|_| explain(error)).map_err(failure)?),
         };
+        if found.has_doubts && found.protected > 0 {
+            log::warn(&format!(
+                "inode {} is in doubt since a crash, so corruption in parts of it goes unnoticed",
+                ino.0
+            ));
+        }
         self.totals.add_counts(found);
         self.bad += u64::from(!found.is_sound());
         self.failed += u64::from(error.is_some());

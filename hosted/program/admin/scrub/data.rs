@@ -133,10 +133,13 @@ pub(crate) fn scrub(
     let known = Digests::new();
     let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
     let listed = bad_data.as_ref().map(|list| &list.entries);
+    // Without marks, a file that is still overwritten would soon lose its new checksums.
+    let has_marks = DeviceReader::open_with_retries(device)?.volume()?.has_marks();
+    let add_idle = request.add_idle.or(has_marks.then_some(0));
     let work = |ino, found: &mut Found| {
         files.scrub(ino, &known, found)?;
         let is_sound = found.is_sound() && listed.is_some_and(|it| !it.contains_key(&ino));
-        let idle_s = request.add_idle.filter(|_| found.unprotected > 0 && is_sound);
+        let idle_s = add_idle.filter(|_| (found.unprotected > 0 || found.has_doubts) && is_sound);
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
             None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
             Some(result) => result,

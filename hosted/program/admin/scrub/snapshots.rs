@@ -144,7 +144,9 @@ impl Contents {
                         next.files.set(ino, new.is_some());
                     }
                 }
-                ItemKey::Extent { ino, .. } | ItemKey::Checksums { ino, .. } => changed.insert(ino),
+                ItemKey::Extent { ino, .. }
+                | ItemKey::Checksums { ino, .. }
+                | ItemKey::Mark(ino) => changed.insert(ino),
                 _ => {}
             }
             Ok(())

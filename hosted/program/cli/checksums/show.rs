@@ -55,8 +55,13 @@ impl Entry {
     }
 
     fn state(&self) -> &'static str {
-        let states =
-            [(self.found.is_excluded, "off"), (self.found.is_on, "on"), (self.is_dir, "default")];
+        let Checksums { is_excluded, is_on, has_doubts, .. } = self.found;
+        let states = [
+            (is_excluded, "off"),
+            (is_on && has_doubts, "doubted"),
+            (is_on, "on"),
+            (self.is_dir, "default"),
+        ];
         states.iter().find(|(is, _)| *is).map_or("none", |(_, name)| name)
     }
 

@@ -287,10 +287,13 @@ fn redundancy(facts: &Facts, status: &Status) -> Remark {
 
 fn checksums(status: &Status) -> Remark {
     if status.has_feature("checksums") {
-        return Remark::ok(
-            "checksums",
-            "File data gets checksums, unless it keeps being overwritten.",
-        );
+        if status.has_feature("overwrite-checksums") {
+            return Remark::ok("checksums", "All file data gets checksums.");
+        }
+        let finding = "The volume lacks the feature overwrite-checksums, so overwrites are slow, \
+                       and their data has no checksums.";
+        let remedy = "Upgrade all nodes, and run `outrider enable overwrite-checksums MOUNT`.";
+        return Level::Warning.remark("checksums", finding, remedy);
     }
     let finding = "The volume lacks the feature checksums, so corrupt file data goes unnoticed.";
     let remedy = "Run `outrider enable checksums MOUNT` and `outrider checksums add -r MOUNT`.";

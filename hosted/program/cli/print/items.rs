@@ -16,6 +16,7 @@ use outrider_core::format::account::QuotaKey;
 use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit};
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, Written, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
+use outrider_core::format::marks::Mark;
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::run::{Items, Value as Stored};
 use outrider_core::format::tag_key::TagKey;
@@ -169,7 +170,10 @@ pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
         ItemKey::Backref { .. } => "backref",
         ItemKey::Symlink { .. } => "symlink",
         ItemKey::Extent { .. } => "extent",
-        ItemKey::Checksums { .. } => "checksums",
+        ItemKey::Checksums { single: None, .. } => "checksums",
+        ItemKey::Checksums { single: Some(_), .. } => "single-sum",
+        ItemKey::Mark(_) => "mark",
+        ItemKey::Marked(_) => "marked",
     }
 }
 
@@ -197,7 +201,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
         ItemKey::MetaSeq { seq, ino } | ItemKey::DataSeq { seq, ino } => {
             json!({ "seq": seq.0, "ino": ino.0 })
         }
-        ItemKey::Orphan(ino) => json!({ "ino": ino.0 }),
+        ItemKey::Orphan(ino) | ItemKey::Marked(ino) => json!({ "ino": ino.0 }),
         ItemKey::Quota(QuotaKey::Complete) => json!({}),
         ItemKey::Quota(QuotaKey::Limits(account)) => {
             let Limits { blocks, inodes, top } = Limits::parse(bytes)?;
@@ -267,10 +271,20 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
         ItemKey::Symlink { ino, part } => {
             json!({ "ino": ino.0, "part": part, "target": String::from_utf8_lossy(bytes) })
         }
-        ItemKey::Checksums { ino, index } => {
-            let item = ChecksumItem::parse(bytes)?;
+        ItemKey::Checksums { ino, index, single } => {
+            let item = ChecksumItem::parse_part(*single, bytes)?;
+            let first = index * ITEM_UNITS + u64::from(single.unwrap_or(0));
             let count = (0..ITEM_UNITS).filter_map(|number| item.get(number)).count();
-            json!({ "ino": ino.0, "first_unit": index * ITEM_UNITS, "checksums": count })
+            json!({ "ino": ino.0, "first_unit": first, "checksums": count })
+        }
+        ItemKey::Mark(ino) => {
+            let Mark { shift, horizon, has_clones, settled, written, doubted } =
+                Mark::parse(bytes)?;
+            json!({
+                "ino": ino.0, "region_bytes": 1u64 << shift, "horizon": horizon.0,
+                "has_clones": has_clones, "written": written.numbers().count(),
+                "doubted": doubted.numbers().count(), "settled": settled,
+            })
         }
         ItemKey::Extent { ino, last } => {
             let file = FileExtent::parse(*last, bytes)?;

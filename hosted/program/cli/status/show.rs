@@ -57,6 +57,7 @@ pub(super) fn page(
         "" => String::new(),
         label => format!(", LABEL={label}"),
     };
+    let path = mounted.unwrap_or(Path::new(observations.device));
     let mounted = mounted.map_or(String::new(), |at| format!(", mounted here at {}", at.display()));
     let features = volume.settings().features;
     let title =
@@ -65,6 +66,10 @@ pub(super) fn page(
     let lacking = features::names(INCOMPAT_DEFAULT & !features);
     if !lacking.is_empty() {
         let _ = writeln!(text, "A new volume would also have: {}", lacking.join(", "));
+    }
+    if volume.has_checksums() && !volume.has_marks() {
+        let enable = command!("outrider enable overwrite-checksums {}", path);
+        let _ = writeln!(text, "Overwritten data has no checksums until you run {enable}");
     }
     if volume.needs_conversion() {
         let advice = features::unconverted(Path::new(observations.device)).what;

@@ -14,6 +14,7 @@ use super::status::{Shared, Status};
 use super::watchdog_feed::WatchdogFeed;
 use crate::daemon::syncfs::SyncQueue;
 use outrider_core::client::node::{Mount as Node, MountState};
+use outrider_core::client::op::checksums::Settled;
 use outrider_core::client::op::{Answer, RequestId};
 use outrider_core::format::bad_block::BadBlock;
 use outrider_core::lock::client::kernel_cache::Invalidation;
@@ -27,6 +28,7 @@ use outrider_hosted::sys::fault::{self, IncidentKind};
 use outrider_hosted::sys::log::warn;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -56,6 +58,8 @@ pub(super) struct MountDriver {
     /// Lines about limits, to be logged outside the node's lock.
     warnings: Vec<String>,
     syncs: SyncQueue,
+    /// Takes the numbers of the readings of the list of bad data that the node wants.
+    ask_for_list: Sender<u64>,
     /// `None` if the device has no reservations.
     pub(super) keeper: Option<Keeper>,
 }
@@ -66,6 +70,7 @@ impl MountDriver {
         watchdog: WatchdogFeed,
         syncs: SyncQueue,
         no_server_timeout: Option<Duration>,
+        ask_for_list: Sender<u64>,
     ) -> MountDriver {
         MountDriver {
             shared,
@@ -85,6 +90,7 @@ impl MountDriver {
             warnings: Vec::new(),
             keeper: None,
             syncs,
+            ask_for_list,
         }
     }
 
@@ -109,6 +115,18 @@ impl Owner<MountNode> for MountDriver {
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
         let corrupt = std::iter::from_fn(|| node.poll_mismatch());
         self.warnings.extend(corrupt.filter_map(|it| self.mismatches.mismatch(now, it)));
+        if let Some(number) = node.poll_bad_data_reading()
+            && self.ask_for_list.send(number).is_err()
+        {
+            node.handle_bad_data_list(number, None);
+        }
+        while let Some(Settled { ino, units, start, end }) = node.poll_settled() {
+            let message = format!(
+                "inode {ino} was in doubt, and has new checksums between the offsets {start} and \
+                 {end} (units: {units})"
+            );
+            fault::report(IncidentKind::UnconfirmedData, &[ino], &message);
+        }
         if node.poll_failed_flush() {
             let message = "the device has failed a flush, so recent writes may be lost";
             let files = Vec::from_iter(node.inodes_with_write_error());

@@ -126,7 +126,10 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
         secret,
         read_only: config.options.read_only,
         sync_policy: config.options.sync_policy,
-        checksum_policy: ChecksumPolicy { skips_verification: !config.options.verify, unit: None },
+        checksum_policy: ChecksumPolicy {
+            skips_verification: !config.options.verify,
+            ..ChecksumPolicy::default()
+        },
         shown_snapshots: config.options.snapshots,
         encrypts: config.options.encrypt,
         discard_unit: discard_unit(config.device),

@@ -198,10 +198,13 @@ impl Search<'_> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
         let end = range.end().min(inode.size.div_ceil(BLOCK_BYTES as u64));
         for number in range.first.0 / unit.blocks()..end.div_ceil(unit.blocks()) {
-            let key = Key::checksums(range.ino, number / ITEM_UNITS);
-            let stored = self.lookups.find(manifest, key..=key, |_, value| {
-                Ok(ChecksumItem::parse(value)?.get(number))
-            })?;
+            let find = |key: Key| {
+                self.lookups.find(manifest, key..=key, |_, value| {
+                    Ok(ChecksumItem::parse_part(key.fourth.checked_sub(1), value)?.get(number))
+                })
+            };
+            let in_item = find(Key::checksums(range.ino, number / ITEM_UNITS))?;
+            let stored = find(Key::single_sum(range.ino, number))?.or(in_item);
             let mut differs = || {
                 self.checksum(manifest, range.ino, inode.size, unit, number)
                     .map(|sum| sum != stored)

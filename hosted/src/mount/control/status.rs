@@ -116,6 +116,7 @@ pub(in crate::mount) fn report_locks(locks: &[View], skip: usize) -> String {
             Scope::Index(IndexKind::MetaSeq, number) => ("meta_seq", number),
             Scope::Index(IndexKind::DataSeq, number) => ("data_seq", number),
             Scope::Index(IndexKind::Orphan, number) => ("orphans", number),
+            Scope::Index(IndexKind::Marked, number) => ("marks", number),
             Scope::Private(client) => ("private", client.0),
             Scope::Tags => ("tags", 0),
             Scope::Rename => ("rename", 0),

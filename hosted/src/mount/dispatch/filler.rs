@@ -1,10 +1,12 @@
-//! The thread that fills in the checksums of the files that this mount has left with gaps.
+//! The thread that fills in the checksums of the files that this mount has left with gaps, and
+//! settles the doubts that it has found.
 //!
 //! # Invariants
 //!
 //! * It has one internal request at a time, and no open file.
 //! * While it is paused or the file system is read-only, it cancels its request and starts none.
-//! * It takes no write lock on a file without gaps. After an error, a file keeps its gaps.
+//! * It takes no write lock on a file without gaps or doubts. After an error, a file keeps its
+//!   gaps.
 
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{Buffer, Replies, errno, wall_clock};
@@ -13,7 +15,7 @@ use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
 use crate::sys::log;
 use outrider_core::client::op::checksums::{
-    CHECKSUMS_EXCLUDED, ChecksumAction, ChecksumOp, ChecksumRecord,
+    CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, ChecksumAction, ChecksumOp, ChecksumRecord,
 };
 use outrider_core::client::op::{Caller, Op, OpBuffer, OpError, Request};
 use outrider_core::format::Ino;
@@ -87,8 +89,11 @@ impl Filler {
                 result => result?,
             };
             (op.from, op.end) = (record.next.get(), op.end.min(record.size.get()));
-            if !op.writes() && record.unprotected > 0 && record.flags & CHECKSUMS_EXCLUDED == 0 {
-                (op.from, op.action) = (0, ChecksumAction::Add { unit: None, includes: false });
+            let has_gaps = record.unprotected > 0 && record.flags & CHECKSUMS_EXCLUDED == 0;
+            if !op.writes() && (has_gaps || record.flags & CHECKSUMS_DOUBTED != 0) {
+                // Even an empty file can have a doubt.
+                (op.from, op.end) = (0, op.end.max(1));
+                op.action = ChecksumAction::Add { unit: None, includes: false };
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use crate::mount::io::workers::IoPool;
 use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
 use crate::sync::locked;
-use outrider_core::client::op::{OpError, Reply, Request, RequestId, Resume, Transfer};
+use outrider_core::client::op::{BlockSums, OpError, Reply, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
@@ -141,9 +141,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         &self.workers
     }
 
-    /// Reports that the thread has done a transfer.
-    pub(in crate::mount) fn end_own_transfer(&self, id: RequestId) {
-        self.handle_answers(&mut self.resume_transfers([(id, Resume::Transferred(Ok(())))]));
+    /// Reports that the thread has done a transfer, with its sums if it has asked for those.
+    pub(in crate::mount) fn end_own_transfer(&self, id: RequestId, sums: Option<BlockSums>) {
+        let resume = sums.map_or(Resume::Transferred(Ok(())), Resume::Summed);
+        self.handle_answers(&mut self.resume_transfers([(id, resume)]));
     }
 
     /// Leaves a transfer to the I/O workers. A write comes with the bytes of the transfer.

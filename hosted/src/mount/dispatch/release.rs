@@ -1,11 +1,11 @@
-//! The test that precedes the release of a file's data, and the adding of checksums.
+//! The test that precedes the release of a file's data.
 //!
 //! The client knows only the open files of its own mount. File locks show users on other hosts too,
 //! and every export holds one.
 //!
 //! # Invariants
 //!
-//! * Either fails if any host holds a flock or fcntl lock on the file throughout the call.
+//! * It fails if any host holds a flock or fcntl lock on the file throughout the call.
 //! * The test takes no lock, so it makes no program's lock fail.
 //! * It runs in `Dispatcher::pool`, so a reload waits for it.
 

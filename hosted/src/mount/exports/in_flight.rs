@@ -7,9 +7,11 @@
 //! A transfer of whole blocks, or of whole sectors of written blocks, goes through io_uring,
 //! between guest memory and the device. Any other is passed to the I/O workers with a copy. So is
 //! one that must wait for the lease, the write barrier or an earlier write, and one that has
-//! failed: a guest may change a buffer in flight, which a device with digests refuses. For the
-//! same reason, a read that has checksums is verified in a copy. The workers also do the redirected
-//! writes that copy from shared blocks.
+//! failed: a guest may change a buffer in flight, which a device with digests refuses. The workers
+//! also do the redirected writes that copy from shared blocks.
+//!
+//! For the same reason, sums are computed in a copy. The ring takes such a transfer if it has one
+//! range, and then moves the data between that copy and the device.
 //!
 //! # Invariants
 //!
@@ -32,8 +34,8 @@ use crate::mount::inbox::Notice;
 use crate::platform::io_ring::{IoRing, RingTransfer};
 use crate::sync::locked;
 use outrider_core::client::op::{
-    Direction, FallocateMode, IO_BYTES_MAX, IoRange, Op, OpError, Place, Reply, RequestId,
-    Transfer, WriteAt,
+    BlockSums, Direction, FallocateMode, IO_BYTES_MAX, IoRange, Op, OpError, Place, Reply,
+    RequestId, Transfer, WriteAt,
 };
 use outrider_hal::{BLOCK_BYTES, BlockNo, Instant};
 use std::collections::BTreeMap;
@@ -102,6 +104,8 @@ struct Running {
     transfer: Option<Transfer>,
     parts: usize,
     has_failed: bool,
+    /// The sums of that transfer, once it has ended.
+    sums: Option<BlockSums>,
 }
 
 impl Running {
@@ -111,6 +115,18 @@ impl Running {
             Command::Read(start) | Command::Write(start) => at.saturating_sub(start) as usize,
             _ => unreachable!("only reads and writes have transfers"),
         }
+    }
+
+    /// Whether the ring can do a transfer with sums. A repeated read must bypass all caches, and a
+    /// widened one has bytes that the request lacks.
+    fn can_sum(&self, transfer: &Transfer) -> bool {
+        let (Command::Read(start) | Command::Write(start)) = self.taken.request.command else {
+            return false;
+        };
+        let [IoRange { at, len, place }] = transfer.ranges[..] else { return false };
+        let end = start + self.taken.request.data.bytes() as u64;
+        let has_data = transfer.direction == Direction::Write || matches!(place, Place::Blocks(_));
+        has_data && !transfer.drops_copies && start <= at && at + u64::from(len) <= end
     }
 
     /// The guest's buffers for these bytes of the file.
@@ -124,8 +140,11 @@ impl Running {
 struct Part {
     id: RequestId,
     offset: u64,
+    len: usize,
     buffers: Buffers,
     memory: Arc<GuestMemoryMmap>,
+    /// What the device transfers in place of the guest's buffers.
+    copy: Option<Buffer>,
 }
 
 impl RingTransfer for Part {
@@ -134,7 +153,9 @@ impl RingTransfer for Part {
     }
 
     fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
-        self.buffers.slices(&self.memory)
+        let of_guest = self.copy.is_none().then(|| self.buffers.slices(&self.memory));
+        let copy = self.copy.as_deref_mut().map(VolatileSlice::from);
+        of_guest.into_iter().flatten().chain(copy)
     }
 }
 
@@ -297,6 +318,7 @@ impl InFlight {
             transfer: None,
             parts: 0,
             has_failed: false,
+            sums: None,
         };
         self.running.insert(image.submit(op), Box::new(running));
     }
@@ -361,10 +383,19 @@ impl InFlight {
         // Even a failed write may have changed the blocks.
         if let Command::Write(_) = running.taken.request.command {
             let first = BlockNo(part.offset / BLOCK);
-            let bytes = block_bytes(part.offset, part.buffers.bytes());
+            let bytes = block_bytes(part.offset, part.len);
             image.requests.workers().device().cache.invalidate(first, bytes);
         }
 
+        if let Some((copy, transfer)) = part.copy.as_deref().zip(running.transfer.as_ref())
+            && is_complete
+        {
+            // The guest may not use these bytes before the client has verified them.
+            if transfer.direction == Direction::Read {
+                part.buffers.write(&part.memory, copy);
+            }
+            running.sums = transfer.sum(transfer.ranges[0].at, copy);
+        }
         end_transfer(image, part.id, running);
     }
 
@@ -377,7 +408,7 @@ impl InFlight {
         let memory = Arc::clone(&running.taken.memory);
         let device = workers.device();
         let may_begin = running.copied_from.is_none()
-            && transfer.sums.is_none()
+            && (transfer.sums.is_none() || running.can_sum(&transfer))
             && transfer.copy.is_none()
             && transfer.old_sums.is_empty()
             && !has_faulted()
@@ -396,15 +427,25 @@ impl InFlight {
 
             // The first write to a block must fill the rest of it with zeros.
             let unit = if let Place::Blocks(_) = place { self.sector_bytes } else { BLOCK };
-            let is_aligned =
-                (at | u64::from(len)).is_multiple_of(unit) && is_sector_aligned(&buffers);
+            let is_aligned = (at | u64::from(len)).is_multiple_of(unit)
+                && (transfer.sums.is_some() || is_sector_aligned(&buffers));
             let ring = self.ring.as_mut()?;
             if !is_aligned || ring.room() == 0 {
                 return None;
             }
 
             let offset = device.ring_offset(first, block_bytes(at, len as usize))? + at % BLOCK;
-            let part = Part { id, offset, buffers, memory: Arc::clone(&memory) };
+            let len = len as usize;
+            let mut copy = transfer.sums.map(|_| Buffer::new(len));
+            if let Some(copy) = copy.as_mut().filter(|_| transfer.direction == Direction::Write) {
+                buffers.read(&memory, copy);
+                // After a fault, the copy may not be the guest's data.
+                if has_faulted() {
+                    return None;
+                }
+            }
+
+            let part = Part { id, offset, len, buffers, memory: Arc::clone(&memory), copy };
             match transfer.direction {
                 Direction::Read => ring.read(&device.file, part),
                 Direction::Write => ring.write(device.async_writer.get()?, part).ok()?,
@@ -522,7 +563,7 @@ fn end_transfer(image: &Image, id: RequestId, running: &mut Running) {
     }
     let Some(transfer) = running.transfer.take() else { return };
     if !running.has_failed {
-        return image.requests.end_own_transfer(id);
+        return image.requests.end_own_transfer(id, running.sums.take());
     }
 
     image.export.count(Event::Copy, 1);

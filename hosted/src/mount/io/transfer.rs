@@ -528,7 +528,7 @@ mod tests {
         assert!(device.old_blocks(&transfer).unwrap()[&3][..] == [0xee; BLOCK]);
 
         transfer.old_sums[0] = old_sum(0xef);
-        assert_eq!(device.old_blocks(&transfer).err(), Some((3, IoError::Device)));
+        assert_eq!(device.old_blocks(&transfer).err(), Some((3, IoError::Mismatch)));
     }
 
     #[test]

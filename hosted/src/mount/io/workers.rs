@@ -558,6 +558,7 @@ impl IoPool {
         if has_lapsed.get() {
             if is_in_place {
                 forget_outdated_sums(&mut transfer, writes_begun.get());
+                transfer.may_have_begun |= writes_begun.get() > 0;
             }
             self.start(Job { id, ino, transfer, base, data, to });
             return None;
@@ -778,7 +779,7 @@ mod tests {
 
         pool.set_deadline(IoDeadline::Until(Instant(u64::MAX)));
         pool.close();
-        pool.run(|_, _, result| assert_eq!(result, Err(IoError::Device)), |_| {}, || {});
+        pool.run(|_, _, result| assert_eq!(result, Err(IoError::Mismatch)), |_| {}, || {});
         assert_eq!(std::fs::read(&volume).unwrap()[0], 1);
     }
 

@@ -281,9 +281,7 @@ impl<'a> Soak<'a> {
         for Step { event, meanwhile, mut rng } in steps.filter(|it| options.allows(it.event)) {
             self.sleep(rng.span(every / 2, every * 3 / 2))?;
             self.happen(event, meanwhile.filter(|_| !options.failovers), &mut rng)?;
-            // The workers overwrite their files, which would otherwise stay without checksums.
             let host = rng.below(self.clients.len() as u64) as usize;
-            self.run(host, "outrider checksums add -r --idle 0 $MOUNT/load")?;
             self.run(host, ageing::VERIFY)?;
             self.renew_copies(host, &mut rng)?;
             if aged.elapsed().as_secs_f64() >= options.minutes * 60.0 {

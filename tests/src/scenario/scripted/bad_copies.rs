@@ -2,7 +2,7 @@
 //! result of one read.
 
 use super::Script;
-use super::calls::{begin, begin_with, end};
+use super::calls::{begin, end};
 use super::checksums::pair::Step::{Checksums, Commit, Punch, Resize, Write};
 use super::checksums::pair::{ADD, Pair, checksum_op};
 use super::clones::{LARGE, set_fault};
@@ -21,13 +21,12 @@ use outrider_core::format::checksums::Unit;
 const UNITS: [Unit; 2] = [Unit::Small, Unit::Large];
 const SIZE: u64 = 2 * LARGE + BLOCK + 100;
 
-/// A file whose checksums are durable, and whose blocks the writer has cached.
+/// A file whose checksums are durable, and whose blocks the writer has cached. It has no marks.
 fn cached_file(unit: Unit) -> Result<Pair, Violation> {
-    cached_file_on(Cluster::on_volume(false)?, unit)
+    cached(Pair::without_marks(unit)?)
 }
 
-fn cached_file_on(stage: Cluster, unit: Unit) -> Result<Pair, Violation> {
-    let mut pair = Pair::on(stage, unit)?;
+fn cached(mut pair: Pair) -> Result<Pair, Violation> {
     pair.run(&[Write(0, SIZE), Commit])?;
     pair.compare().map(|()| pair)
 }
@@ -67,20 +66,12 @@ fn wrong_copy() -> Result<(), Violation> {
             (SIZE - 1, &[Write(SIZE, 5), Write(SIZE + 5, 5)]),
             (SIZE - 1, &[Resize(SIZE + 5)]),
             (5 * BLOCK, &[Resize(5 * BLOCK + 2000)]),
-            // In place, the third overwrite takes a margin.
-            (
-                7 * BLOCK,
-                &[
-                    Write(2 * LARGE, 1),
-                    Write(LARGE, 1),
-                    Write(6 * BLOCK, 1),
-                    Write(7 * BLOCK + 9, 1),
-                ],
-            ),
             (5 * BLOCK, &[Checksums(Off)]),
+            (7 * BLOCK, &[Write(6 * BLOCK, BLOCK)]),
         ] {
-            for stage in [Cluster::on_volume(false)?, Cluster::in_place()?] {
-                let mut pair = cached_file_on(stage, unit)?;
+            let in_place = Pair::on(Cluster::in_place()?, unit)?;
+            for pair in [Pair::new(unit)?, in_place, Pair::without_marks(unit)?] {
+                let mut pair = cached(pair)?;
                 pair.read_ahead_wrong(WRITER, wrong_at)?;
                 pair.run(steps)?;
                 pair.compare()?;
@@ -101,36 +92,6 @@ fn on_other_host() -> Result<(), Violation> {
     pair.read_ahead_wrong(OTHER, 5 * BLOCK)?;
     pair.run(&[Checksums(Off)])?;
     pair.compare_on_other()
-}
-
-/// A guest overwrites two blocks at once. The first has no checksum, and lies in the margin of the
-/// second. The read of that margin may get its old contents, and must not cache them.
-pub const BESIDE_WRITE: Script =
-    Script { name: "a margin is read beside a write to a disk", run: beside_write };
-
-fn beside_write() -> Result<(), Violation> {
-    let mut pair = cached_file(Unit::Small)?;
-    pair.run(&[Write(18 * BLOCK, 1), Commit])?;
-
-    set_fault(&mut pair.stage, Some(WriteFault::Unanswered));
-    let data = [7; BLOCK as usize];
-    let mut writes = Vec::new();
-    for at in [18 * BLOCK, 19 * BLOCK] {
-        let op = write_op(pair.files[0], WriteAt::Disk(at), &data);
-        writes.push(begin_with(&mut pair.stage.world, WRITER, op, &data));
-        pair.contents[0][at as usize..][..data.len()].copy_from_slice(&data);
-        pair.stage.wait(SECOND)?;
-    }
-
-    let platform = pair.stage.world.guest::<Platform>(WRITER).expect("it runs");
-    let reads = Vec::from_iter(platform.sums_beside_writes());
-    let is_uncached = matches!(reads[..], [read] if read.epochs.is_none());
-    pair.stage
-        .require(&format!("one read overlaps the write, uncached: {reads:?}"), is_uncached)?;
-
-    set_fault(&mut pair.stage, None);
-    writes.into_iter().try_for_each(|id| end(&mut pair.stage.world, WRITER, id).map(drop))?;
-    pair.compare()
 }
 
 /// A block rots while the cache has a sound copy. That copy does not cost it its checksum.

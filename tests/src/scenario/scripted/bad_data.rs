@@ -28,8 +28,13 @@ use outrider_core::format::slot_copies::SlotCopies;
 
 impl Pair {
     /// Corrupts the block with this byte of the first file.
-    fn corrupt(&mut self, at: u64) -> Result<BlockNo, Violation> {
+    pub(super) fn corrupt(&mut self, at: u64) -> Result<BlockNo, Violation> {
         self.blkno(at).inspect(|blkno| self.flip(*blkno))
+    }
+
+    /// Drops the writer's cached copy of a block. A sound one could stand in for the device's.
+    pub(super) fn drop_copy(&mut self, blkno: BlockNo) {
+        self.stage.world.with(WRITER, |at: &mut Platform, _| at.block_cache.invalidate(blkno));
     }
 
     fn withhold(&mut self, entries: &[BadRange]) {
@@ -40,12 +45,12 @@ impl Pair {
         self.stage.world.with(WRITER, |at: &mut Platform, _| at.mount.withhold(&list));
     }
 
-    fn fails(&mut self, op: &Op) -> Result<(), Violation> {
+    pub(super) fn fails(&mut self, op: &Op) -> Result<(), Violation> {
         self.stage.answers(WRITER, op, Err(OpError::Io))
     }
 
     /// Requires that the other host, which has no cached copy, cannot read this byte.
-    fn cannot_read(&mut self, at: u64) -> Result<(), Violation> {
+    pub(super) fn cannot_read(&mut self, at: u64) -> Result<(), Violation> {
         let file = self.stage.open_at_once(OTHER, self.files[0].ino)?;
         self.stage.answers(OTHER, &read_op(file, blocks(at / BLOCK, 1)), Err(OpError::Io))
     }
@@ -78,11 +83,16 @@ pub const STAYS_DETECTED: Script =
     Script { name: "a corrupt file is changed", run: stays_detected };
 
 fn stays_detected() -> Result<(), Violation> {
-    for unit in [Unit::Small, Unit::Large] {
-        let (mut pair, bad) = (Pair::on(plan().in_place().start()?, unit)?, 5 * LARGE);
+    for (unit, has_marks) in [Unit::Small, Unit::Large].map(|it| [(it, false), (it, true)]).concat()
+    {
+        let plan = if has_marks { plan() } else { plan().without_marks() };
+        let (mut pair, bad) = (Pair::on(plan.in_place().start()?, unit)?, 5 * LARGE);
         (0..12).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
         pair.run(&[Swap, Checksums(Off), Swap, Commit])?;
-        pair.corrupt(bad)?;
+        let blkno = pair.corrupt(bad)?;
+        if has_marks {
+            pair.drop_copy(blkno);
+        }
         let [file @ File { ino, handle, .. }, other] = pair.files;
         let fallocate = |mode| Op::Fallocate { ino, handle, at: bad + 99, len: LARGE, mode };
         let range = blocks(bad / BLOCK, 1);
@@ -99,7 +109,7 @@ fn stays_detected() -> Result<(), Violation> {
         }
         let sound = (0..12 * LARGE).step_by(unit.bytes() as usize).filter(|at| *at != bad);
         sound.into_iter().try_for_each(|at| pair.run(&[Write(at + 1, 1)]))?;
-        pair.lacks(12 * LARGE - unit.bytes(), &[])?;
+        pair.lacks(if has_marks { 0 } else { 12 * LARGE - unit.bytes() }, &[])?;
         pair.run(&[Checksums(ADD)])?;
         pair.cannot_read(bad)?;
         pair.fails(&clone_op(file, other, CloneMode::Whole))?;
@@ -210,6 +220,7 @@ fn guest() -> Result<(), Violation> {
     pair.run(&[Write(0, LARGE), Write(LARGE, BLOCK), Write(20 * LARGE, BLOCK)])?;
     pair.run(&[Resize(21 * LARGE), Commit])?;
     let (bad, data) = (pair.corrupt(0)?, [1; BLOCK as usize]);
+    pair.drop_copy(bad);
     for at in [LARGE + BLOCK, 3 * LARGE] {
         let write = write_op(pair.files[0], WriteAt::Disk(at), &data);
         pair.stage.answers(WRITER, &write, Ok(Reply::Count(BLOCK as u32)))?;
@@ -217,7 +228,7 @@ fn guest() -> Result<(), Violation> {
     }
     pair.fails(&write_op(pair.files[0], WriteAt::Disk(BLOCK), &data))?;
     pair.cannot_read(0)?;
-    pair.lacks(3 * BLOCK, &[])?;
+    pair.lacks(0, &[])?;
     pair.flip(bad);
     pair.compare()
 }
@@ -227,7 +238,7 @@ pub const NO_SPACE: Script =
     Script { name: "a corrupt file is restored on a full volume", run: no_space };
 
 fn no_space() -> Result<(), Violation> {
-    let mut pair = Pair::on(pair(15).blocks(1 << 14).start()?, Unit::Small)?;
+    let mut pair = Pair::on(pair(15).blocks(1 << 14).without_marks().start()?, Unit::Small)?;
     pair.run(&[Write(8 * LARGE, BLOCK)])?;
     fill_volume(&mut pair.stage, pair.files[1])?;
     pair.run(&[Commit])?;
@@ -257,22 +268,6 @@ fn writeback() -> Result<(), Violation> {
     let stored = &data[(LARGE - BLOCK) as usize..][..LARGE as usize];
     pair.contents[0][LARGE as usize..][..stored.len()].copy_from_slice(stored);
     pair.compare()
-}
-
-/// A margin that was unreadable is not read again for each write.
-pub const BAD_MARGIN: Script = Script { name: "a margin is unreadable", run: bad_margin };
-
-fn bad_margin() -> Result<(), Violation> {
-    let mut pair = Pair::on(pair(15).in_place().start()?, Unit::Small)?;
-    // The first overwrite earns the next one a margin.
-    pair.run(&[Write(0, LARGE), Commit, Write(9 * BLOCK, BLOCK)])?;
-    let blkno = pair.blkno(3 * BLOCK)?;
-    pair.stage.world.disk_mut().make_unreadable(blkno, true);
-    pair.run(&[Write(0, BLOCK), Write(BLOCK, BLOCK)])?;
-    // A further read would succeed, and remove more checksums.
-    pair.stage.world.disk_mut().make_unreadable(blkno, false);
-    pair.run(&[Write(2 * BLOCK, BLOCK)])?;
-    pair.lacks(4 * BLOCK, &[])
 }
 
 /// A full volume lists what a mount meets, across failovers, a bad copy of the list and an unmount.

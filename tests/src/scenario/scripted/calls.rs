@@ -103,7 +103,7 @@ pub(super) fn write(world: &mut World, file: File, at: u64, data: &[u8]) -> Resu
     end(world, host, call).map(drop)
 }
 
-/// Writes the start of a file so that it has no checksums. A later overwrite then needs no sync.
+/// Writes the start of a file so that the next overwrite needs no sync.
 pub(super) fn write_twice(world: &mut World, file: File, data: &[u8]) -> Result<(), Violation> {
     (0..2).try_for_each(|_| write(world, file, 0, data))
 }

@@ -3,7 +3,7 @@
 pub(super) mod pair;
 
 use super::Script;
-use super::calls::{File, begin, begin_with, call, create_named, end};
+use super::calls::{File, begin, begin_with, end};
 use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::offline::crashes::waits;
@@ -29,11 +29,12 @@ const LARGE: u64 = Unit::Large.bytes();
 /// The size with which most files begin: a large unit, a block, and 904 bytes.
 const SIZE: u64 = LARGE + 5000;
 
-/// Steps on files of that size, and the bytes that they leave unprotected with each unit.
+/// Steps on files of that size, and the bytes that they leave unprotected with each unit on a
+/// volume without marks.
 const SEQUENCES: &[(&[Step], [u64; 2])] = &[
     (&[Write(SIZE, 100), Write(SIZE + 200, 5000), Write(3 * LARGE + 7, 9)], [0, 0]),
     (&[Resize(3 * LARGE), Write(2 * LARGE + BLOCK, BLOCK), Write(2 * LARGE, BLOCK)], [0, 0]),
-    (&[Resize(3 * LARGE), Write(2 * LARGE, 5000)], [BLOCK, 2 * BLOCK]),
+    (&[Resize(3 * LARGE), Write(2 * LARGE, 5000)], [0, 0]),
     (&[Write(100, 1)], [BLOCK, LARGE]),
     (&[Write(SIZE - 1, 2)], [905, 5001]),
     (&[Resize(LARGE + 10), Write(LARGE + 10, 10)], [20, 20]),
@@ -56,7 +57,7 @@ pub const POWER_CUTS: Script = Script { name: "the power fails around checksums"
 fn power_cuts() -> Result<(), Violation> {
     for (steps, unprotected) in SEQUENCES {
         for (unit, bytes) in UNITS.into_iter().zip(unprotected) {
-            let mut pair = Pair::new(unit)?;
+            let mut pair = Pair::without_marks(unit)?;
             pair.run(&[Write(0, SIZE), Swap, Write(0, SIZE)])?;
             pair.run_with_cuts(steps)?;
             pair.lacks(*bytes, steps)?;
@@ -70,7 +71,7 @@ pub const RANDOM: Script = Script { name: "files with checksums change at random
 
 fn random() -> Result<(), Violation> {
     for seed in 0..12 {
-        let (mut rng, mut pair) = (Rng::new(seed), Pair::new(UNITS[seed as usize % 2])?);
+        let (mut rng, mut pair) = (Rng::new(seed), Pair::without_marks(UNITS[seed as usize % 2])?);
         let mut steps = Vec::new();
         for _ in 0..40 {
             let grain = rng.one_of(&[1, BLOCK, BLOCK, LARGE]);
@@ -101,7 +102,11 @@ pub const FRAGMENTED: Script =
     Script { name: "a file with checksums is fragmented", run: fragmented };
 
 fn fragmented() -> Result<(), Violation> {
-    let mut pair = Pair::new(Unit::Large)?;
+    fragmented_on(Pair::without_marks(Unit::Large)?)?;
+    fragmented_on(Pair::new(Unit::Large)?)
+}
+
+fn fragmented_on(mut pair: Pair) -> Result<(), Violation> {
     (0..400).try_for_each(|number| {
         pair.run(&[
             Write(3 * number * BLOCK, BLOCK),
@@ -120,8 +125,9 @@ fn fragmented() -> Result<(), Violation> {
 pub const ROT: Script = Script { name: "a bit of a file flips", run: rot };
 
 fn rot() -> Result<(), Violation> {
-    for unit in UNITS {
-        let mut pair = Pair::new(unit)?;
+    let kinds = [Pair::new, Pair::without_marks];
+    for (unit, start) in UNITS.into_iter().flat_map(|unit| kinds.map(|start| (unit, start))) {
+        let mut pair = start(unit)?;
         pair.run(&[Write(0, SIZE), Commit])?;
         let blkno = pair.blkno(SIZE - 1)?;
         pair.flip(blkno);
@@ -167,7 +173,7 @@ pub const NO_SYNC: Script = Script { name: "a checksum cannot be removed durably
 
 fn no_sync() -> Result<(), Violation> {
     let limits = MountLimits { journal_blocks: 0, ..MountLimits::small() };
-    let stage = pair(15).in_place().each_mount(|mount| mount.limits = limits).start()?;
+    let stage = pair(15).without_marks().each_mount(|mount| mount.limits = limits).start()?;
     let mut pair = Pair::on(stage, Unit::Small)?;
     pair.run(&[Write(0, 9), Fsync, Write(9, 1), Swap, Write(0, 9)])?;
     (0..WRITER.0).for_each(|server| pair.stage.world.crash(HostId(server)));
@@ -200,7 +206,7 @@ fn margin() -> Result<(), Violation> {
 pub const ADDED: Script = Script { name: "checksums are added to unstable data", run: added };
 
 fn added() -> Result<(), Violation> {
-    let mut pair = Pair::new(Unit::Small)?;
+    let mut pair = Pair::without_marks(Unit::Small)?;
     pair.run(&[Write(0, 9), Write(0, 9), Commit, Write(0, 9), Checksums(ADD)])?;
     let (blkno, ino) = (pair.blkno(0)?, pair.files[0].ino);
     // The device drops its cache.
@@ -236,35 +242,17 @@ fn staged() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A database costs a bounded number of syncs, and its journal costs one. Both are listed for
-/// filling in once they have been closed for a while.
-pub const DATABASE: Script = Script { name: "a database loses its checksums", run: database };
+/// Two files lose a checksum. Each is listed for filling in once it has been closed for a while.
+pub const GAPS: Script = Script { name: "files with gaps are listed", run: gaps };
 
-fn database() -> Result<(), Violation> {
-    let mut pair = Pair::on(Cluster::in_place()?, Unit::Small)?;
-    let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
-    (0..32).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
-    pair.run(&[Commit])?;
-    let before = entries(&pair);
-    (0..8).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
-    pair.lacks(8 * BLOCK, &[])?;
-    (8..256).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
-    // One sync earns the first margin, seven widen it, and one is for the widest.
-    pair.stage.require("only the first overwrites sync", entries(&pair) - before <= 9)?;
-    pair.run(&[Write(32 * LARGE, 9)])?;
-    pair.lacks(16 * LARGE + 9, &[])?;
-    pair.run(&[Swap, Write(0, 9), Fsync, Write(0, 1), Resize(0), Write(0, 9)])?;
-    pair.lacks(9, &[])?;
-    call(&mut pair.stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("two") })?;
-    pair.files[0] = create_named(&mut pair.stage.world, WRITER, "two")?;
-    pair.run(&[Write(0, 9)])?;
-    pair.lacks(9, &[])?;
-    pair.run(&[Swap, Resize(0), Write(0, 9)])?;
-    pair.lacks(9, &[])?;
-    pair.stage.wait(SECOND * 70)?;
-    pair.run(&[Resize(0), Write(0, 9)])?;
-    pair.lacks(0, &[])?;
-    pair.run(&[Write(0, 1)])?;
+fn gaps() -> Result<(), Violation> {
+    let mut pair = Pair::without_marks(Unit::Small)?;
+    for _ in 0..2 {
+        pair.run(&[Write(0, 9), Write(0, 1)])?;
+        pair.lacks(9, &[])?;
+        pair.run(&[Swap])?;
+    }
+
     let (Pair { mut stage, files, .. }, mut due) = (pair, Vec::new());
     files.into_iter().try_for_each(|file| stage.close_file(file))?;
     for pause in [SECOND * 28, SECOND * 4, MILLI, MILLI] {

@@ -83,6 +83,7 @@ const SEQUENCES: &[(&[Step], u64)] = &[
     (&[Move(0, BLOCK, 2 * LARGE), Write(2 * LARGE, 1)], 16),
     (&[Resize(0), Write(0, 9), Swap, Resize(0), SHARE_ALL, Swap, Resize(0), Commit], 0),
     (&[Checksums(Off), Write(100, 1), Fsync, Swap, Checksums(Off), Write(LARGE, BLOCK)], 16),
+    (&[Write(0, LARGE)], 2),
 ];
 
 /// The power fails at every write of each sequence, also in the middle of a block.

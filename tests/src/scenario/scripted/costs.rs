@@ -50,7 +50,7 @@ pub enum Work {
     SyncedCreate,
     /// A mount looks up a file that another created long before.
     ColdStat,
-    /// One mount overwrites 8 bytes, and the other reads them.
+    /// One mount overwrites 8 bytes of a longer file, and the other reads them.
     WriteThenRead,
     /// The same, and then they change roles.
     WriteThenReadInTurn,
@@ -190,6 +190,9 @@ impl Cluster {
 pub fn measure(work: Work, latency: Latency, count: u32) -> Result<Cost, Violation> {
     let mut cluster = Cluster::with_latency(2, latency)?;
     let files = cluster.shared_file()?;
+    if matches!(work, Work::WriteThenRead | Work::WriteThenReadInTurn) {
+        write(&mut cluster.world, files[0], 0, &[0; 16])?;
+    }
     measure_on(cluster, files, work, count)
 }
 
@@ -202,7 +205,7 @@ pub fn measure_after_snapshot(work: Work, latency: Latency, count: u32) -> Resul
     let plan = Builder::new(1).features(snapshots::FEATURES);
     let mut cluster = Cluster::start_with_latency(plan, 2, latency)?;
     let files = cluster.shared_file()?;
-    cluster.pass(files[0], files[1], 0)?;
+    write(&mut cluster.world, files[0], 0, &[0; 16])?;
     let snapshot = snapshots::create(&mut cluster, "s")?;
     snapshots::delete(&mut cluster, &snapshot)?;
     measure_on(cluster, files, work, count)

@@ -37,7 +37,9 @@ pub(super) fn start_for(clients: u16) -> Result<Cluster, Violation> {
 fn start() -> Result<(Cluster, File, File), Violation> {
     let mut stage = start_for(8)?;
     let own = create_named(&mut stage.world, OTHER, "own")?;
+    // The first overwrite asks for a further lock, that of the index of marks.
     write(&mut stage.world, own, 0, b"own")?;
+    work(&mut stage, own)?;
     let unsynced = stage.put("unsynced")?;
     Ok((stage, own, unsynced))
 }

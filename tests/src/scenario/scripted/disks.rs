@@ -20,19 +20,17 @@ fn write(File { ino, handle, .. }: File, at: WriteAt, len: u32) -> Op {
     Op::Write { ino, handle, at, len, clear_setid: false, sync: None }
 }
 
-fn resize(File { ino, handle, .. }: File, size: u64) -> Op {
-    Op::Setattr {
-        ino,
-        handle: Some(handle),
-        set: SetAttr { size: Some(size), ..SetAttr::default() },
-    }
+fn resize(File { ino, .. }: File, size: u64) -> Op {
+    Op::Setattr { ino, handle: None, set: SetAttr { size: Some(size), ..SetAttr::default() } }
 }
 
 fn in_flight() -> Result<(), Violation> {
     let mut stage = Cluster::new(&[])?;
     let file @ File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "image")?;
     call(&mut stage.world, WRITER, resize(file, 8 * BLOCK))?;
+    // A host that has a marked file open takes its lock now and then, to look for doubts.
     let other = open(&mut stage.world, OTHER, file)?;
+    call(&mut stage.world, OTHER, Op::Release { ino, handle: other.handle })?;
     let block = |number| write(file, WriteAt::Disk(number * BLOCK), BLOCK as u32);
     let mode = FallocateMode::PunchHole;
     for (host, waiter) in [

@@ -22,10 +22,11 @@ pub const IN_TURN: Script = Script { name: "two mounts write a file in turn", ru
 fn in_turn() -> Result<(), Violation> {
     let cost = measure(Work::WriteThenReadInTurn, Latency::DEVICE, 40)?;
     let Cost { reads, writes, flushes, sends, lock_messages, ms, .. } = cost;
-    let is_cheap = reads <= 4.7 && writes <= 5.6 && flushes <= 3.4 && sends <= 7.0;
+    // The search for the checksum and the mark of the file costs one of these reads.
+    let is_cheap = reads <= 5.6 && writes <= 5.6 && flushes <= 3.4 && sends <= 7.0;
     // Without latencies, one linger time would more than double this.
     let idle_ms = measure(Work::WriteThenRead, Latency::NONE, 20)?.ms;
-    if is_cheap && lock_messages <= 2.2 && ms <= 11.5 && idle_ms <= 0.8 {
+    if is_cheap && lock_messages <= 2.2 && ms <= 12.7 && idle_ms <= 0.8 {
         return Ok(());
     }
     Err(Violation {

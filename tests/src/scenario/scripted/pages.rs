@@ -151,7 +151,12 @@ fn serve_recalls(
 
 /// A cached block is not returned after a local or remote change.
 pub(super) fn readahead_invalidated() -> Result<(), Violation> {
-    let (mut world, mapped, File { ino, handle, .. }) = mapping(25)?;
+    readahead_invalidated_in(mapping(25)?)?;
+    readahead_invalidated_in(mapping_without_marks(25)?)
+}
+
+fn readahead_invalidated_in(files: (World, File, File)) -> Result<(), Violation> {
+    let (mut world, mapped, File { ino, handle, .. }) = files;
     let world = &mut world;
     let reads = |world: &mut World, expected: &[u8]| {
         let data = call(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 })?.data;
@@ -191,7 +196,12 @@ pub(super) fn write_lost() -> Result<(), Violation> {
 
 /// A write completes before an earlier read only if they touch different blocks.
 pub(super) fn write_during_read() -> Result<(), Violation> {
-    let (mut world, file @ File { ino, handle, .. }, _) = mapping(26)?;
+    write_during_read_in(mapping(26)?)?;
+    write_during_read_in(mapping_without_marks(26)?)
+}
+
+fn write_during_read_in(files: (World, File, File)) -> Result<(), Violation> {
+    let (mut world, file @ File { ino, handle, .. }, _) = files;
     let world = &mut world;
     for (at, may_pass) in [(4096, true), (9, false)] {
         let mut has_passed = false;
@@ -212,6 +222,12 @@ pub(super) fn write_during_read() -> Result<(), Violation> {
 /// A world with a file that is open at two mounts, the first of which has its page.
 fn mapping(seed: u64) -> Result<(World, File, File), Violation> {
     mapping_in(Builder::new(seed).mounts(2).boot_ids().in_place().build().world, false)
+}
+
+/// The same where overwritten data has no checksums, which would correct or delay a wrong transfer.
+fn mapping_without_marks(seed: u64) -> Result<(World, File, File), Violation> {
+    let plan = Builder::new(seed).mounts(2).boot_ids().in_place().without_marks();
+    mapping_in(plan.build().world, false)
 }
 
 fn mapping_in(mut world: World, stores: bool) -> Result<(World, File, File), Violation> {

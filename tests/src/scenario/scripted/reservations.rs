@@ -84,7 +84,7 @@ fn pause_writing(stage: &mut Cluster, name: &str, in_device: bool) -> Result<Fil
     run(&mut stage.world, 2 * SECOND)?;
     device(&stage.world, |device| device.queues_in_device = Some(in_device));
     begin_overwrite(&mut stage.world, file);
-    stage.until("it writes", |world| world.disk().is_writing(WRITER))?;
+    stage.until("it writes", |world| world.disk().is_writing_bytes(WRITER, b"!!!!"))?;
     stage.world.pause(WRITER, 16 * SECOND);
     Ok(file)
 }

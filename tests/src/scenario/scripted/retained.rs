@@ -131,7 +131,7 @@ fn overwrite(stage: &mut Cluster, File { host, ino, handle }: File, data: &[u8])
 /// Runs until an overwrite of the file is in flight.
 fn submit_overwrite(stage: &mut Cluster, file: File) -> Result<u64, Violation> {
     let id = overwrite(stage, file, &LATE);
-    stage.until("it writes", |world| world.disk().is_writing(file.host))?;
+    stage.until("it writes", |world| world.disk().is_writing_bytes(file.host, &LATE))?;
     Ok(id)
 }
 

@@ -10,6 +10,7 @@ use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::rng::Rng;
 use crate::sim::world::World;
 use outrider_core::format::features::INCOMPAT_DEFAULT;
+use outrider_core::format::features::INCOMPAT_OVERWRITE_CHECKSUMS;
 use outrider_core::format::layout::BLOCKS_MIN;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::ServerLimits;
@@ -67,10 +68,15 @@ impl<'c> Builder<'c> {
         Builder { blocks, ..self }
     }
 
-    /// Makes the new volume so small that an overwrite waits for the removal of its checksum, and
-    /// stays in place. That needs the reserves of the feature `redundancy`.
+    /// Makes the new volume so small that an overwrite waits for its mark, and stays in
+    /// place. That needs the reserves of the feature `redundancy`.
     pub fn in_place(self) -> Self {
         self.blocks(BLOCKS_MIN)
+    }
+
+    /// Has the overwrites of the new volume remove their checksums.
+    pub fn without_marks(self) -> Self {
+        Builder { features: self.features & !INCOMPAT_OVERWRITE_CHECKSUMS, ..self }
     }
 
     /// Sets the feature bits of the new volume.

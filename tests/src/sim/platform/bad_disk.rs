@@ -11,6 +11,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit};
 use outrider_core::format::item::{Inode, VALUE_BYTES_MAX};
 use outrider_core::format::key::Key;
+use outrider_core::format::marks::Mark;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -52,9 +53,24 @@ impl Platform {
         let Some(unit) = inode.checksums.active_unit() else { return Some(false) };
 
         let number = at / unit.bytes();
+        if self.mount.cached_item(&Key::single_sum(ino, number), &mut room)?.is_some() {
+            return Some(true);
+        }
         let item = self.mount.cached_item(&Key::checksums(ino, number / ITEM_UNITS), &mut room)?;
         let item = item.map_or(Ok(ChecksumItem::EMPTY), ChecksumItem::parse).ok()?;
         Some(item.get(number).is_some())
+    }
+
+    /// Whether a mismatch in this block may be excused, as far as the cached items tell.
+    fn may_be_in_doubt(&mut self, ino: Ino, at: u64) -> bool {
+        let mut room = [0; VALUE_BYTES_MAX];
+        let mark = match self.mount.cached_item(&Key::mark(ino), &mut room) {
+            None => return true,
+            Some(None) => return false,
+            Some(Some(value)) => Mark::parse(value).expect("a mount stores valid marks"),
+        };
+        let mark = if self.mount.owns_mark(ino) { mark } else { mark.abandoned() };
+        mark.doubts().any(|doubt| doubt.contains(&at))
     }
 
     pub(super) fn note_call_begun(&self, id: u64, op: &Op) {
@@ -108,6 +124,7 @@ impl Platform {
             blkno,
             bytes: (transfer.file_bytes.max(end) - at).min(BLOCK) as usize,
             is_protected: self.is_protected(transfer.ino, at),
+            may_be_in_doubt: self.may_be_in_doubt(transfer.ino, at),
             purpose: Purpose::Read,
         });
     }
@@ -134,6 +151,7 @@ impl Platform {
             blkno: block_io.source(),
             bytes: transfer.file_bytes.saturating_sub(block_io.at).min(BLOCK) as usize,
             is_protected: self.is_protected(transfer.ino, block_io.at),
+            may_be_in_doubt: self.may_be_in_doubt(transfer.ino, block_io.at),
             purpose,
         });
 

@@ -75,7 +75,7 @@ impl BlockCache {
         self.keep(blkno, self.epoch, block, flaw);
     }
 
-    pub(super) fn invalidate(&mut self, blkno: BlockNo) {
+    pub(crate) fn invalidate(&mut self, blkno: BlockNo) {
         self.area.invalidate(blkno.0);
     }
 

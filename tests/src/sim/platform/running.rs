@@ -130,6 +130,9 @@ impl Running {
         if block_io.direction == Direction::Write {
             self.moved += block_io.within.len();
         }
+        if let Some((transfer, _)) = self.transfer.as_mut().filter(|_| self.deferred.is_none()) {
+            transfer.may_have_begun = true;
+        }
         self.has_refused = false;
         block_io
     }

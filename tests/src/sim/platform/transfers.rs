@@ -228,9 +228,10 @@ impl Platform {
             }
             Reading::Taken(wrong) => return self.merge(id, buffer, wrong),
             Reading::Refused if !running.has_refused => running.has_refused = true,
-            Reading::Refused | Reading::Failed => {
-                running.transfer_result = Some(result.and(Err(IoError::Device)));
+            Reading::Refused => {
+                running.transfer_result = running.transfer().map(|it| Err(it.refusal()));
             }
+            Reading::Failed => running.transfer_result = Some(result.and(Err(IoError::Device))),
         }
         self.buffers.push(buffer);
     }

@@ -406,8 +406,8 @@ fn program_aliases_help_and_version_work() {
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
     let version = env!("CARGO_PKG_VERSION");
-    let features =
-        "redundancy, quotas, wire-encryption, clones, snapshots, checksums, metadata-quotas";
+    let features = "redundancy, quotas, wire-encryption, clones, snapshots, checksums, \
+                    metadata-quotas, overwrite-checksums";
     let expected = format!("outrider {version}\nvolume features: {features}\n");
     assert_eq!(succeed(dir, &["--version"]), expected);
 }

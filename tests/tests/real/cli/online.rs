@@ -207,7 +207,7 @@ fn features_are_selected_by_name() {
         outrider(&device, &args, 0);
         features()
     };
-    assert_eq!(mkfs(&["-O", "^checksums,^redundancy"]), mkfs(&[]) & !0x10040);
+    assert_eq!(mkfs(&["-O", "^checksums,^redundancy"]), mkfs(&[]) & !0x11_0040);
     assert_eq!(mkfs(&["-O", "none,redundancy", "-O", "checksums"]), mkfs(&[]));
     assert_eq!(mkfs(&["-O", "none"]), 0xb31);
     let unknown = outrider(&device, &["mkfs", "-f", "-O", "acl", "PATH"], 2);
@@ -216,7 +216,8 @@ fn features_are_selected_by_name() {
     assert!(required.contains("every volume needs acls"), "{required}");
 
     let status = outrider(&device, &["status", "PATH"], 3);
-    let lacking = ", features 0.2\nA new volume would also have: redundancy, checksums\n";
+    let lacking = ", features 0.2\nA new volume would also have: redundancy, checksums, \
+                   overwrite-checksums\n";
     assert!(status.contains(lacking), "{status}");
     assert!(outrider(&device, &["enable", "quotas", "PATH"], 1).contains("no server is running"));
     assert!(outrider(&device, &["enable", "0.2", "PATH"], 0).contains("already enabled"));

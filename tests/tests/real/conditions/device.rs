@@ -55,6 +55,22 @@ pub(super) fn write_is_lost(site: &mut Site) -> Remedy {
     restore_file()
 }
 
+/// The block keeps its old data, and has the checksum of the new.
+pub(super) fn lost_overwrite_is_settled(site: &mut Site) -> Remedy {
+    site.sh("head -c 4K /dev/urandom >new; head -c 8K /dev/zero >one/file; sync one");
+    let blkno = locate(&site.volume, "one/file", 0);
+    site.sh("dd if=/dev/zero of=one/file bs=8K count=1 conv=notrunc,fsync");
+    site.device().set_fault(Fault::Unwritable(vec![blkno]));
+    site.sh(OVERWRITE);
+    site.fails("sync one/file", EIO);
+
+    remedy(|site, _| {
+        site.repair_path();
+        site.sh("cmp -n 8K /dev/zero two/file");
+        site.accepted = &["data-lost", "calls-failing", "data-unconfirmed"];
+    })
+}
+
 pub(super) fn write_is_lost_before_an_unmount(site: &mut Site) -> Remedy {
     refuse_write(site);
     site.fails("outrider umount one", "may have lost");

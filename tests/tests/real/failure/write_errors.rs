@@ -39,12 +39,13 @@ fn synced_file(mount: &Mount, name: &str, data: &[u8]) -> File {
     file
 }
 
-/// A file whose overwrites do not wait for the device, because they remove no checksums.
+/// A file without checksums. Its overwrites do not wait for the device, because it has a mark.
 fn unprotected_file(mount: &Mount) -> File {
     let file = synced_file(mount, "file", &[1; BYTES]);
     let mut off = Command::new(program());
     off.args(["checksums", "off"]).arg(mount.at.join("file"));
     assert!(off.output().unwrap().status.success());
+    file.write_all_at(&[1; BYTES], 0).unwrap();
     file.sync_all().unwrap();
     file
 }

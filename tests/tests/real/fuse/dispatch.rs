@@ -128,6 +128,8 @@ impl Core {
             file_bytes,
             sums: None,
             copy: None,
+            singled_out: None,
+            may_have_begun: false,
             old_sums: Default::default(),
         })
     }

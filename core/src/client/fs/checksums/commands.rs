@@ -12,8 +12,8 @@ use crate::client::fs::offline::named;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::checksums::{
-    CHECKSUMS_DIRECTORY, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction, ChecksumOp,
-    ChecksumRecord, PIECE_CLONED, PieceRecord,
+    CHECKSUMS_DIRECTORY, CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction,
+    ChecksumOp, ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
 use crate::client::op::{OpError, Place, Reply};
 use crate::crc32c;
@@ -28,9 +28,9 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use zerocopy::{FromZeros, IntoBytes};
 
 /// The pieces that one operation passes without reading them.
-const PIECES_MAX: u32 = 256;
+pub(super) const PIECES_MAX: u32 = 256;
 /// A piece that gets checksums counts as this many. Eight such pieces share one sync.
-const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
+pub(super) const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
 /// A piece gets no checksums if this many reads of it have each differed from the one before.
 const READS_MAX: u8 = 4;
 
@@ -56,13 +56,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.buffer.as_ref().is_none_or(|it| it.buf.len() < size_of::<ChecksumRecord>()) {
             return Err(OpError::Range.into());
         }
-        self.claim(ino, op.writes())?;
+        match op.action {
+            ChecksumAction::Verify => self.claim_to_read_all(ino)?,
+            _ => self.claim(ino, op.writes())?,
+        }
         self.lock_inodes(&[(ino, if op.writes() { Mode::Write } else { Mode::Read })])?;
         let mut inode = self.find_inode(ino)?.ok_or(OpError::Stale)?;
         if !matches!(inode.kind, FileKind::Regular | FileKind::Directory) {
             return Err(OpError::Invalid.into());
         }
+        let is_file = inode.kind == FileKind::Regular;
+        let settles = is_file && matches!(op.action, ChecksumAction::Add { .. });
+        let is_settled = !settles || self.settle(ino, &mut inode)?;
+
         let walks = match op.action {
+            _ if !is_settled => false,
             ChecksumAction::Show | ChecksumAction::Verify => true,
             ChecksumAction::Add { includes: false, .. } if inode.checksums.is_excluded => false,
             ChecksumAction::Add { unit, .. } => {
@@ -70,12 +78,16 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             ChecksumAction::Off => self.turn_off(ino, &mut inode).map(|()| false)?,
         };
-        let is_file = inode.kind == FileKind::Regular;
-        let next = if walks && is_file { self.walk_pieces(op, &mut inode)? } else { None };
+        let next = match walks && is_file {
+            true => self.walk_pieces(op, &mut inode)?,
+            false => (!is_settled).then_some(op.from),
+        };
+        let has_doubts = is_file && self.doubts(ino)?.is_some();
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         let flags = flag(inode.checksums.is_on, CHECKSUMS_ON)
             | flag(inode.checksums.is_excluded, CHECKSUMS_EXCLUDED)
-            | flag(!is_file, CHECKSUMS_DIRECTORY);
+            | flag(!is_file, CHECKSUMS_DIRECTORY)
+            | flag(has_doubts, CHECKSUMS_DOUBTED);
         let record = ChecksumRecord {
             next: next.unwrap_or(u64::MAX).into(),
             size: inode.size.into(),
@@ -245,13 +257,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(weight)
     }
 
-    fn fill_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
+    /// Waits until what the mount has written to the file is on the device.
+    pub(super) fn await_own_writes(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
         mutant!(AddedBeforeSync => self.task.sync = Some(0));
         if self.task.sync.is_none() {
             // An aborted write can be in write-behind although no item is dirty.
             self.change_checksum_state(ino, inode, inode.checksums)?;
         }
-        self.await_sync()?;
+        self.await_sync()
+    }
+
+    fn fill_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
+        self.await_own_writes(ino, inode)?;
         self.read_until_confirmed((ino, inode), piece)?;
         let (first, sums) =
             (FileBlock(piece.bytes.start / BLOCK), self.task.checksums.sums.clone());
@@ -265,7 +282,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Reads a piece until two reads in a row agree. Nothing else can tell a wrong read here.
-    fn read_until_confirmed(&mut self, file: (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
+    pub(super) fn read_until_confirmed(
+        &mut self,
+        file: (Ino, &Inode),
+        piece: &Piece,
+    ) -> Result<(), Stop> {
         loop {
             self.read_piece(file, piece)?;
             mutant!(AddedFromOneRead => return Ok(()));

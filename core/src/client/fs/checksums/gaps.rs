@@ -2,9 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A file is listed once for each time that this mount has written it from empty, or has moved
-//!   or copied blocks into it. So a database is not read again and again.
-//! * A file that does not fit in the list keeps its gaps.
+//! * A file is listed when this mount has left a gap in it, or has found a doubt.
+//! * A file that does not fit in the list keeps its gaps until a scrub.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::{Fs, OpAttempt};
@@ -17,58 +16,65 @@ const FILES_MAX: u32 = 4096;
 /// The time from a file's last close until it is due.
 const REST: Duration = Duration::from_secs(30);
 
-/// What the inode table knows about a file's gaps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::client::fs) enum GapState {
-    /// They are not this mount's to fill in, or the file is listed.
-    Ignored,
-    /// This mount has written it from empty, so far without a gap.
-    Watched,
-    /// It is to be listed at its last close.
-    Found,
+/// A listed file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Listed {
+    ino: Ino,
+    /// The time from which it is at rest. `None` if it need not be.
+    rests_at: Option<Instant>,
 }
 
-/// The listed files, in the order in which they are due.
+/// The listed files, oldest first.
 pub(super) struct GapList<'m> {
-    files: &'m mut [(Ino, Instant)],
+    files: &'m mut [Listed],
     len: usize,
 }
 
 impl<'m> GapList<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, handles: u32) -> Result<GapList<'m>, ArenaFull> {
-        Ok(GapList {
-            files: arena.slice(handles.min(FILES_MAX), |_| (Ino(0), Instant(0)))?,
-            len: 0,
-        })
+        let unused = |_| Listed { ino: Ino(0), rests_at: None };
+        Ok(GapList { files: arena.slice(handles.min(FILES_MAX), unused)?, len: 0 })
     }
 
     pub(super) fn insert(&mut self, ino: Ino, now: Instant) {
-        self.remove(ino);
+        self.push(Listed { ino, rests_at: Some(now.plus(REST)) });
+    }
+
+    fn push(&mut self, new: Listed) {
+        let is_urgent = self.remove(new.ino).is_some_and(|old| old.rests_at.is_none());
         if let Some(place) = self.files.get_mut(self.len) {
-            (*place, self.len) = ((ino, now.plus(REST)), self.len + 1);
+            *place = Listed { rests_at: new.rests_at.filter(|_| !is_urgent), ..new };
+            self.len += 1;
         }
     }
 
-    pub(super) fn remove(&mut self, ino: Ino) {
-        if let Some(at) = self.files[..self.len].iter().position(|(file, _)| *file == ino) {
-            self.files.copy_within(at + 1..self.len, at);
-            self.len -= 1;
-        }
+    pub(super) fn remove(&mut self, ino: Ino) -> Option<Listed> {
+        let at = self.files[..self.len].iter().position(|file| file.ino == ino)?;
+        let removed = self.files[at];
+        self.files.copy_within(at + 1..self.len, at);
+        self.len -= 1;
+        Some(removed)
     }
 }
 
 impl Fs<'_> {
-    /// A file that may lack checksums, and is now at rest.
+    /// A file that may have doubts, or that may lack checksums and is now at rest.
     pub fn poll_unprotected(&mut self, now: Instant) -> Option<Ino> {
         loop {
             let list = &mut self.checksums.gaps;
-            let (ino, _) = *list.files[..list.len].first().filter(|(_, due)| *due <= now)?;
+            let is_due = |file: &&Listed| file.rests_at.is_none_or(|at| at <= now);
+            let Listed { ino, rests_at } = *list.files[..list.len].iter().find(is_due)?;
             list.remove(ino);
-            if !self.table.is_open_and_written(ino) {
+            if rests_at.is_none() || !self.table.is_open_and_written(ino) {
                 return Some(ino);
             }
-            self.table.update_gaps(ino, |_| GapState::Found);
+            self.table.note_gap(ino);
         }
+    }
+
+    /// Lists a file that is to be settled and filled in even while it is written.
+    pub(in crate::client) fn fill_in_soon(&mut self, ino: Ino) {
+        self.checksums.gaps.push(Listed { ino, rests_at: None });
     }
 
     /// Closes a file, and lists it if that was its last handle and it has gaps.
@@ -83,8 +89,6 @@ impl Fs<'_> {
 impl OpAttempt<'_, '_, '_, '_> {
     /// Records that some of the file's data has no checksum.
     pub(super) fn note_gap(&mut self, ino: Ino) {
-        self.fs
-            .table
-            .update_gaps(ino, |old| if old == GapState::Watched { GapState::Found } else { old });
+        self.fs.table.note_gap(ino);
     }
 }

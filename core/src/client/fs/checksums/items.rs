@@ -44,17 +44,31 @@ pub(super) fn overlap(one: &Range<u64>, other: Range<u64>) -> Range<u64> {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
+    /// An item without its single sums.
     fn checksum_item(&mut self, ino: Ino, index: u64) -> Result<ChecksumItem, Stop> {
         let mut room = value_buf();
         let value = self.get(Key::checksums(ino, index), &mut room)?;
         Ok(value.map_or(Ok(ChecksumItem::EMPTY), ChecksumItem::parse)?)
     }
 
+    /// An item in which the checksums of these units are current.
+    fn merged_item(
+        &mut self,
+        ino: Ino,
+        index: u64,
+        units: &Range<u64>,
+    ) -> Result<ChecksumItem, Stop> {
+        let mut item = self.checksum_item(ino, index)?;
+        let units = overlap(units, index * ITEM_UNITS..(index + 1) * ITEM_UNITS);
+        self.merge_single_sums(ino, units, &mut item, |_, _| ())?;
+        Ok(item)
+    }
+
     /// The checksums of at most as many units as a transfer has.
     pub(super) fn load_checksums(&mut self, ino: Ino, units: &Range<u64>) -> Result<Loaded, Stop> {
         let mut items = Vec::new();
         for index in indices(units) {
-            items.push(self.checksum_item(ino, index)?).expect("a transfer has few units");
+            items.push(self.merged_item(ino, index, units)?).expect("a transfer has few units");
         }
         Ok(Loaded { first_index: units.start / ITEM_UNITS, items })
     }
@@ -68,8 +82,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         if units.is_empty() {
             return Ok(None);
         }
-        let [first, last] =
-            [units.start, units.end - 1].map(|number| Key::checksums(ino, number / ITEM_UNITS));
+        let first = Key::checksums(ino, units.start / ITEM_UNITS);
+        let last = Key::single_sum(ino, units.end - 1);
         let index = self.next(first, last, &mut value_buf())?.map(|item| item.key.key().second);
         Ok(index.map(|index| overlap(units, index * ITEM_UNITS..(index + 1) * ITEM_UNITS)))
     }
@@ -82,7 +96,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Option<u64>, Stop> {
         let mut from = units.start;
         while let Some(mut part) = self.next_checksums(ino, &(from..units.end))? {
-            let item = self.checksum_item(ino, part.start / ITEM_UNITS)?;
+            let item = self.merged_item(ino, part.start / ITEM_UNITS, &part)?;
             if let Some(number) = part.find(|number| item.get(*number).is_some()) {
                 return Ok(Some(number));
             }
@@ -146,6 +160,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut needs_sync = false;
         for index in indices(units) {
             let (key, mut item) = (Key::checksums(ino, index), self.checksum_item(ino, index)?);
+            self.fold(ino, index, item.clone())?;
+
             let stored = (item.emit().len() / size_of::<u32>()) as u64;
             let (first, room) = (index * ITEM_UNITS, if may_grow { ITEM_UNITS } else { stored });
             let (mut is_changed, mut has_removed) = (false, false);

@@ -7,7 +7,6 @@
 //!   has been verified.
 
 use super::items::Loaded;
-use super::pieces::Rest;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
@@ -74,7 +73,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         mutant!(RemappedUnitUnverified => return Ok(()));
         let replaced = to * BLOCK..(to + blocks) * BLOCK;
-        self.require_sound_edges((target, into), &replaced, Rest::Untouched)?;
+        self.require_sound_edges((target, into), &replaced)?;
 
         // A checksum goes along only if the same bytes count in both files. A hole beside the
         // range, or another size, is enough to prevent that.

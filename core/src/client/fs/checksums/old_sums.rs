@@ -24,6 +24,7 @@ use crate::client::op::{OldSum, OpError, Place, Transfer};
 use crate::format::Ino;
 use crate::format::checksums::Unit;
 use crate::format::item::Inode;
+use crate::mutant;
 use core::ops::Range;
 use heapless::Vec;
 
@@ -117,31 +118,30 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
 
-        let sum = match unit {
-            Unit::Small => checksum,
-            Unit::Large => self.sum_in_large_unit((ino, inode), &bytes, checksum)?,
+        let is_in_doubt = self.is_in_doubt(ino, &unit.span(units))?;
+        mutant!(MergeIgnoresDoubt => let is_in_doubt = false);
+        let known_sum = match unit {
+            _ if is_in_doubt => None,
+            Unit::Small => Some(checksum),
+            Unit::Large if bytes.end < inode.size => None,
+            Unit::Large => self.fs.checksums.last_blocks.sum(ino, inode.size, checksum),
         };
+        let sum = known_sum.map_or_else(|| self.read_block_sum((ino, inode), unit, &bytes), Ok)?;
         let known = KnownBlock { ino, block, len: (bytes.end - bytes.start) as u16, sum };
         self.task.checksums.known.0.push(known).expect("a task changes three blocks in part");
         Ok(())
     }
 
-    /// The sum of the block with these bytes, whose large unit has this checksum.
-    fn sum_in_large_unit(
+    /// The sum of the block with these bytes, from a verified read of its unit.
+    fn read_block_sum(
         &mut self,
         (ino, inode): (Ino, &Inode),
+        unit: Unit,
         bytes: &Range<u64>,
-        checksum: u32,
     ) -> Result<u32, Stop> {
-        if bytes.end == inode.size
-            && let Some(sum) = self.fs.checksums.last_blocks.sum(ino, inode.size, checksum)
-        {
-            return Ok(sum);
-        }
-
         // Any copy that matches gives the right sum.
-        let whole = Unit::Large.span(Unit::Large.touched(bytes));
-        let mut piece = self.map_piece((ino, inode), Unit::Large, whole)?;
+        let whole = unit.span(unit.touched(bytes));
+        let mut piece = self.map_piece((ino, inode), unit, whole)?;
         piece.copies = Copies::Used;
         if self.verify_piece((ino, inode), &piece)? != CorruptUnits::default() {
             return Err(OpError::Io.into());

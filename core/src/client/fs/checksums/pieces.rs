@@ -9,8 +9,6 @@
 //!   could detect afterwards. So that read replaces the cached copies.
 //! * It only drops them if the piece also has data without a checksum. Nothing verifies that data,
 //!   and a [write to a virtual disk](crate::client::fs::last_transfers) may be changing it.
-//! * The cache may serve only a block that is rewritten at once from the verified copy, because its
-//!   checksum is so new that it has never been stored.
 
 use super::items::{Loaded, overlap};
 use super::reads::Comparison;
@@ -47,15 +45,6 @@ pub(super) enum Copies {
     Used,
 }
 
-/// What a change does to the bytes that it leaves in a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::client::fs) enum Rest {
-    /// It writes them again.
-    Rewritten,
-    /// They may stay on the device as they are.
-    Untouched,
-}
-
 /// Whole units of a file that fit in one transfer.
 pub(super) struct Piece {
     pub(super) unit: Unit,
@@ -64,12 +53,13 @@ pub(super) struct Piece {
     pub(super) protected: u64,
     pub(super) unprotected: u64,
     pub(super) copies: Copies,
+    /// See [`Transfer::singled_out`].
+    pub(super) singled_out: Option<Range<u32>>,
 }
 
 impl Piece {
     /// Whether its read takes blocks from the cache, or puts them there.
     fn uses_cache(&self) -> bool {
-        mutant!(PieceCachedBesideWrite => return self.copies != Copies::Ignored);
         self.copies != Copies::Ignored && self.unprotected == 0
     }
 
@@ -106,6 +96,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             protected: 0,
             unprotected: 0,
             copies: Copies::Ignored,
+            singled_out: None,
         };
         let units = unit.touched(&piece.bytes);
         let loaded = if inode.checksums.is_on {
@@ -123,7 +114,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The first piece among these units that begins with a stored checksum, which it may lose.
-    pub(super) fn next_piece(
+    fn next_piece(
         &mut self,
         (ino, inode): (Ino, &Inode),
         unit: Unit,
@@ -143,7 +134,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         piece: &Piece,
     ) -> Result<(), Stop> {
         let state = &self.task.checksums;
-        let is_same = |file| file == ino && state.summed.as_ref() == Some(&piece.bytes);
+        let is_same = |file| {
+            file == ino
+                && state.summed.as_ref() == Some(&piece.bytes)
+                && state.singled_out == piece.singled_out
+        };
         match state.piece_read {
             Some((_, PieceRead::InFlight)) => Err(Wait::Busy(ino).into()),
             Some((file, PieceRead::Succeeded)) if is_same(file) => self.summed_bytes().map(drop),
@@ -161,6 +156,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.task.transfer = Some(Transfer {
                     epochs,
                     drops_copies: piece.copies == Copies::Replaced,
+                    singled_out: piece.singled_out.clone(),
                     ..Transfer::new(ino, inode.size, Direction::Sum, piece.ranges.clone())
                 });
                 self.request_sums(piece.unit, piece.bytes.clone());
@@ -196,17 +192,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Fails unless each unit with any of these bytes matches its checksum, or has none.
     pub(in crate::client::fs) fn require_sound(
         &mut self,
-        file: (Ino, &Inode),
-        bytes: &Range<u64>,
-    ) -> Result<(), Stop> {
-        self.require_sound_rest(file, bytes, Rest::Untouched)
-    }
-
-    fn require_sound_rest(
-        &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
-        rest: Rest,
     ) -> Result<(), Stop> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let all = unit.touched(bytes);
@@ -214,14 +201,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             let verified = self.task.checksums.verified.iter();
             let begun = verified.filter(|(file, units)| *file == ino && units.contains(&all.start));
             let from = begun.map(|(_, units)| units.end).max().unwrap_or(all.start);
-            let Some(mut piece) = self.next_piece((ino, inode), unit, &(from..all.end))? else {
+            let Some(piece) = self.next_piece((ino, inode), unit, &(from..all.end))? else {
                 return Ok(());
             };
-            let is_rewritten = rest == Rest::Rewritten && unit == Unit::Small;
-            mutant!(CachedCopyVouches if all.end == from + 1 => piece.copies = Copies::Used);
-            if is_rewritten && !self.is_checksum_persistent(ino, from) {
-                piece.copies = Copies::Used;
-            }
+            mutant!(CachedCopyVouches => let piece = Piece { copies: Copies::Used, ..piece });
             if self.verify_piece((ino, inode), &piece)? != CorruptUnits::default() {
                 return Err(OpError::Io.into());
             }
@@ -234,14 +217,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
-        rest: Rest,
     ) -> Result<(), Stop> {
         mutant!(PartialUnitUnverified => return Ok(()));
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let whole = unit.span(unit.touched(bytes));
         for kept in [whole.start..bytes.start, bytes.end..whole.end] {
             if self.first_data(ino, overlap(&kept, 0..inode.size))?.is_some() {
-                self.require_sound_rest((ino, inode), &kept, rest)?;
+                self.require_sound((ino, inode), &kept)?;
             }
         }
         Ok(())

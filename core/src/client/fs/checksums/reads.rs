@@ -2,8 +2,10 @@
 //!
 //! # Invariants
 //!
-//! * A verified transfer covers whole units, up to the end of the file.
-//! * A mismatch counts only if a second read, from the device, has one too.
+//! * A verified transfer covers whole units, up to the end of the file, or whole blocks of
+//!   [split](super::splits) ones.
+//! * A mismatch counts only if a second read, from the device, has one too. In a
+//!   [doubt](crate::client::fs::marks), that read's data is used instead.
 //! * That read drops the cached copies of its blocks, and caches none. So a copy that is known to
 //!   be wrong serves no later request, not even of another file that shares the block.
 
@@ -44,9 +46,12 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Has the transfer that the task is about to request return its sums.
     pub(in crate::client::fs) fn request_sums(&mut self, unit: Unit, bytes: Range<u64>) {
-        self.task.transfer.as_mut().expect("the transfer was started").sums = Some(unit);
+        let transfer = self.task.transfer.as_mut().expect("the transfer was started");
+        transfer.sums = Some(unit);
         let state = &mut self.task.checksums;
+        state.singled_out.clone_from(&transfer.singled_out);
         state.sums.clear();
+        state.summed_unit = Some(unit);
         (state.summed, state.piece_read) = (Some(bytes), None);
     }
 
@@ -70,6 +75,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         mutant!(ReadUnverified => return Ok(true));
         mutant!(RereadUnverified if self.task.checksums.is_reread => return Ok(true));
+        let is_narrow = inode.checksums.active_unit() == Some(Unit::Large)
+            && self.task.checksums.summed_unit == Some(Unit::Small);
+        if is_narrow && let Some(bytes) = self.summed_bytes()? {
+            let is_verified = self.verify_by_splits(ino, &bytes)?;
+            self.task.checksums.summed = None;
+            return Ok(is_verified);
+        }
         match self.compare_sums((ino, inode), |_| ())? {
             Comparison::Matches => Ok(true),
             Comparison::ReadAgain => Ok(false),
@@ -114,6 +126,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 if loaded.get(number).is_some_and(|stored| stored != sum)
                     && let Some(blkno) =
                         self.first_data(ino, span.start..span.end.min(inode.size))?
+                    && !(self.task.checksums.is_reread && self.is_excused(ino, &span)?)
                 {
                     first_mismatch.get_or_insert(Mismatch { ino, at: span.start, unit, blkno });
                     on_mismatch(number);

@@ -1,54 +1,31 @@
 //! The checksums of a file whose data changes.
 //!
-//! Data and its checksum reach the device at different times, so a crash between the two would make
-//! sound data look corrupt. Bytes that are overwritten therefore lose their checksums first. New
-//! data is invisible until it is written, and gets its checksums in the change that shows it. One
-//! checksum covers a *unit* of the file. See `docs/internals/storage/checksums.md`.
+//! New data is invisible until it is written, and gets its checksums in the change that shows it.
+//! [Overwritten data](super::overwrites) gets them in the change that ends the write. One checksum
+//! covers a *unit* of the file. See `docs/internals/storage/checksums.md`.
 //!
 //! In all functions here, the task has the file's exclusive claim and its write lock.
 
-use super::GapState;
 use super::items::ALL_UNITS;
-use super::pieces::Rest;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::map::Patch;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
-use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN, Unit};
+use crate::format::checksums::Unit;
 use crate::format::item::{FileExtent, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::mutant;
 use core::ops::Range;
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// Prepares a write of these bytes. A guest can change a buffer during the transfer, so each
-    /// unit that it writes loses its checksum, and no unit of its disk gets a new one.
+    /// Prepares a write of these bytes on a volume without marks.
     pub(in crate::client::fs) fn prepare_checksums(
         &mut self,
         ino: Ino,
-        inode: &mut Inode,
+        inode: &Inode,
         bytes: Range<u64>,
-        is_disk: bool,
     ) -> Result<(), Stop> {
-        let state = inode.checksums;
-        if is_disk && state.is_on {
-            if !state.is_often_overwritten() {
-                let new = ChecksumState { removals: REMOVALS_OFTEN, ..state };
-                self.change_checksum_state(ino, inode, new)?;
-            }
-
-            mutant!(DiskWriteKeepsChecksum => return self.remove_checksums(ino, inode, bytes));
-            self.remove_touched(ino, inode, &bytes, Rest::Untouched)?;
-            return self.remove_margins(ino, inode);
-        }
-
-        if inode.online_blocks == 0 && !is_disk && state.unit.is_some() && !state.is_excluded {
-            self.fs.table.update_gaps(ino, |_| {
-                if state.is_on { GapState::Watched } else { GapState::Found }
-            });
-        }
-
         mutant!(AppendRemovesChecksum => let bytes = bytes.start - bytes.start % BLOCK..bytes.end);
         self.remove_checksums(ino, inode, bytes)?;
         mutant!(OverwriteBeforeRemoval => self.fs.pending.forget(ino));
@@ -79,6 +56,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         inode: &Inode,
     ) -> Result<(), Stop> {
         self.fs.checksums.gaps.remove(ino);
+        self.delete_mark(ino)?;
         self.discard_checksums(ino, inode, &(0..u64::MAX))
     }
 
@@ -101,23 +79,24 @@ impl OpAttempt<'_, '_, '_, '_> {
         bytes: &Range<u64>,
         patch: &Patch,
     ) -> Result<(), Stop> {
-        let is_initializing = patch.online > 0 || bytes.end > old.size;
-        let Some(unit) = old.checksums.active_unit().filter(|_| is_initializing) else {
-            return Ok(());
-        };
-
-        // In a database, each new checksum would soon cost a sync.
-        let adds = !old.checksums.is_often_overwritten();
-        if !adds && !self.has_checksums((ino, old), bytes)? {
-            self.note_gap(ino);
-            return Ok(());
-        }
+        let rests = self.task.checksums.rests;
+        let has_sums = rests.is_some() || patch.online > 0 || bytes.end > old.size;
+        let Some(unit) = old.checksums.active_unit().filter(|_| has_sums) else { return Ok(()) };
 
         // The platform has computed a sum for each block of the transfer.
         let first = FileBlock(bytes.start / BLOCK);
         let sums = self.task.checksums.sums.clone();
         if first.0 + sums.len() as u64 != bytes.end.div_ceil(BLOCK) {
             return Err(OpError::Io.into());
+        }
+        if self.task.checksums.has_marks && self.put_single_sums((ino, old), bytes, &sums) {
+            return Ok(());
+        }
+        if let Some(rests) = rests {
+            if self.put_split_sums((ino, old), bytes, rests, &sums)? {
+                return Ok(());
+            }
+            return self.put_replaced_checksums((ino, old), bytes, rests, &sums);
         }
 
         // A unit that had data can only continue its checksum. That data may lie before the
@@ -138,25 +117,11 @@ impl OpAttempt<'_, '_, '_, '_> {
                 || patch.old.iter().any(has_data_in_unit)
         };
 
-        // A unit gets no new checksum if the transfer has left a part of a block below EOF. The
-        // write of that block's other bytes would have to remove it again.
-        let starts_in_block = !bytes.start.is_multiple_of(BLOCK) && first.0 * BLOCK < old.size;
-        let ends_in_block = !bytes.end.is_multiple_of(BLOCK) && bytes.end < old.size;
-        let is_partial = |number: u64| {
-            (number == units.start && starts_in_block) || (number == last && ends_in_block)
-        };
-
         let may_grow = self.has_room_for_checksums();
         let mut has_gap = !may_grow;
         let mut last_checksum = None;
         let needs_sync = self.put_checksums(ino, &units, may_grow, |number, stored| {
-            let before = if had_data(number) {
-                stored
-            } else if adds && !is_partial(number) {
-                Some(0)
-            } else {
-                None
-            };
+            let before = if had_data(number) { stored } else { Some(0) };
             mutant!(AppendKeepsChecksum if had_data(number) => return stored);
 
             has_gap |= before.is_none();

@@ -109,11 +109,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         self.refuse_withheld(ino, from..end)?;
         let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
-        let widen =
-            |bytes: Range<u64>| unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)));
-        let (whole, size) = (widen(at..end), inode.size);
+        let widen = |unit: Option<Unit>, bytes: Range<u64>| {
+            unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)))
+        };
+        let (whole, size) = (widen(unit, at..end), inode.size);
         mutant!(TailBytesSummed => let size = size.next_multiple_of(BLOCK));
-        let bytes = widen(from..end).start..whole.end.min(size);
+        let unit = unit.map(|unit| self.unit_to_read(ino, unit, &(from..end))).transpose()?;
+        let widened = widen(unit, from..end);
+        let bytes = widened.start..widened.end.min(size);
         let (ranges, to) = self.map_read((ino, &inode), &bytes, unit)?;
         // A write past the end of the file zeroes the tail of its last block.
         if to.min(end) - at == u64::from(len)

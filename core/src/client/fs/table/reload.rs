@@ -32,6 +32,8 @@ impl Fs<'_> {
             accounts: _,
             pending: _,
             checksums: _,
+            marks: _,
+            known_bad_data: _,
             bad_data: _,
             withheld: _,
             needed_for_data: _,

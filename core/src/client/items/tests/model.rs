@@ -314,7 +314,9 @@ impl Model {
                         self.open.insert(key);
                     }
                 }
-                Edit::CreateBlind { .. } | Edit::DeleteBlind { .. } => unreachable!(),
+                Edit::Put { .. } | Edit::CreateBlind { .. } | Edit::DeleteBlind { .. } => {
+                    unreachable!()
+                }
             }
         }
         Ok(())

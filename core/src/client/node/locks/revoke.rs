@@ -6,6 +6,7 @@
 //! The lock client requests the drop only after the kernel's caches have been invalidated, or their
 //! TTL has expired: see [`kernel_cache`](super::kernel_cache).
 
+use crate::client::fs::marks::{Cleared, Selection};
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
 use crate::client::node::commit::Commit;
@@ -13,6 +14,7 @@ use crate::client::node::engine::Engine;
 use crate::format::key::KeyRange;
 use crate::lock::client::Action;
 use crate::lock::{LockName, Mode};
+use crate::mutant;
 use crate::node::{More, Next};
 use outrider_hal::Instant;
 
@@ -31,6 +33,7 @@ impl Revokes {
     pub(crate) fn step(
         &mut self,
         now: Instant,
+        has_lease: bool,
         commit: &mut Commit,
         engine: &mut Engine<'_>,
     ) -> Next {
@@ -50,13 +53,33 @@ impl Revokes {
 
             match engine.locks.poll_action() {
                 None => return Next::Idle,
-                Some(Action::MakeDurable { name: _ }) => commit.request_for_revoke(),
+                Some(Action::MakeDurable { name }) => {
+                    if engine.locks.has_marks(&name) {
+                        clear_marks(now, name, has_lease, engine);
+                    }
+                    if engine.locks.needs_commit() || engine.locks.has_marks(&name) {
+                        commit.request_for_revoke();
+                    }
+                }
                 Some(Action::DropItems { name, to, pass: _ }) => {
                     self.dropping = Some((name, to));
                 }
             }
         }
     }
+}
+
+/// Clears the marks under a lock, unless that must wait for a commit. No transaction begins without
+/// the lease, so they then become doubts.
+fn clear_marks(now: Instant, name: LockName, has_lease: bool, engine: &mut Engine<'_>) {
+    let may_clear = has_lease;
+    mutant!(MarkOutlivesLock => let may_clear = false);
+    if !may_clear {
+        engine.fs.abandon_marks_under(name);
+    } else if engine.clear_marks(now, Selection::Under(name)) == Cleared::AfterCommit {
+        return;
+    }
+    engine.locks.on_marks_cleared(now, &name);
 }
 
 /// Drops a bounded number of the items that are cached under a lock.

@@ -75,6 +75,8 @@ pub(crate) struct Input<'a> {
     pub(crate) blocks_kept_free: u64,
     /// Whether the volume can have quota limits.
     pub(crate) has_quotas: bool,
+    /// Whether its files can have marks and single sums.
+    pub(crate) has_marks: bool,
     /// The runs are an older state, and files may have blocks that others have written since.
     pub(crate) has_reused_blocks: bool,
     /// A lower bound on the inode numbers that were never lent.

@@ -14,6 +14,7 @@ use super::checksums;
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks, has_foreign_data};
 use super::input::{CAPACITIES, Input, LIMIT, ROOT, check_limit, is_usable};
+use super::marks;
 use super::sharing::Sharing;
 use super::tags::Balance;
 use super::usage::Charges;
@@ -26,6 +27,7 @@ use crate::repair::report::Note;
 use outrider_core::format::account::QuotaKey;
 use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, parse_symlink_part};
 use outrider_core::format::key::{ItemKey, Key, KeyRange, NameSecret, name_hash};
+use outrider_core::format::marks::Mark;
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -227,6 +229,8 @@ impl<'a> Pass<'a> {
                 self.take_index(item, ino)
             }
             ItemKey::Orphan(ino) => self.take_index(item, ino),
+            // It is only a hint.
+            ItemKey::Marked(_) => Ok(()),
             ItemKey::Quota(key) => {
                 self.survey.charges.is_complete |=
                     key == QuotaKey::Complete && item.version.is_live();
@@ -239,6 +243,7 @@ impl<'a> Pass<'a> {
             | ItemKey::Backref { ino, .. }
             | ItemKey::Symlink { ino, .. }
             | ItemKey::Checksums { ino, .. }
+            | ItemKey::Mark(ino)
             | ItemKey::Extent { ino, .. } => {
                 if ino != self.current.ino {
                     self.end_inode(view)?;
@@ -294,8 +299,13 @@ impl<'a> Pass<'a> {
                 current.target_bytes += value.len() as u64;
             }
             ItemKey::Checksums { .. } => {
-                let stays = |inode| checksums::may_stay(&inode, value, item.version.is_certain);
+                let stays = |inode| checksums::may_stay(view, &inode, item);
                 self.current.is_suspect |= !self.current.inode.is_some_and(stays);
+                self.current.is_suspect |= marks::may_be_lost(view, self.current.ino);
+            }
+            ItemKey::Mark(_) => {
+                self.current.require(FileKind::Regular);
+                self.current.is_suspect |= !item.version.is_certain || Mark::parse(value).is_err();
             }
             ItemKey::Extent { last, .. } => match FileExtent::parse(last, value) {
                 Ok(extent) if item.version.is_certain => self.take_extent(&extent),
@@ -305,6 +315,7 @@ impl<'a> Pass<'a> {
             | ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)
+            | ItemKey::Marked(_)
             | ItemKey::Tag(_)
             | ItemKey::Quota(_) => {}
         }

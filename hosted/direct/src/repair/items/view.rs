@@ -73,6 +73,8 @@ pub(super) struct Item {
 /// The runs and the corrections.
 pub(super) struct View<'a> {
     pub(super) holes: Holes<'a>,
+    /// The volume has the feature `overwrite-checksums`.
+    pub(super) has_marks: bool,
     reader: &'a mut dyn ItemBlocks,
     sources: &'a [Source],
     /// The sources of each age, in key order. The newest chain is the first.
@@ -100,6 +102,7 @@ impl<'a> View<'a> {
             }
         }
         View {
+            has_marks: false,
             holes: Holes::new(sources, name_key),
             reader,
             sources,

@@ -61,6 +61,8 @@ pub(super) fn position(key: &ItemKey) -> Option<(Ino, u64)> {
         | ItemKey::Xattr { .. }
         | ItemKey::Symlink { .. }
         | ItemKey::Checksums { .. }
+        | ItemKey::Mark(_)
+        | ItemKey::Marked(_)
         | ItemKey::Extent { .. } => None,
     }
 }

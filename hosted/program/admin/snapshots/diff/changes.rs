@@ -88,7 +88,7 @@ impl Changes {
                     items.add_extent(side, &FileExtent::parse(last, value)?);
                 }
             }
-            (ItemKey::Checksums { .. }, _) => {}
+            (ItemKey::Checksums { .. } | ItemKey::Mark(_), _) => {}
             _ => items.is_modified = true,
         }
         Ok(())

@@ -109,7 +109,7 @@ impl DataDevice {
                 return Ok(block);
             }
         }
-        Err(IoError::Device)
+        Err(transfer.refusal())
     }
 
     /// Reads blocks from the device into a new buffer.

@@ -11,10 +11,11 @@ const INODES: &str = "find $MOUNT -printf '%i %U %y %b\\n' | sort -u";
 const UNMOUNT_AFTER_LOSS: &str = "said=$(outrider umount $MOUNT 2>&1) ||
     [[ $said == *'unmounted, but'*'may have lost'* ]] || { echo $said >&2; false; }";
 const NO_CHECKSUM_ERRORS: &str = "outrider counters $MOUNT | grep 'checksum_errors.* 0$'";
+const ALL_PROTECTED: &str = "outrider checksums show -r $MOUNT/load | grep ', 0 B unprotected$'";
 /// The runs and tree nodes of an empty volume, at most.
 const EMPTY_BLOCKS: u64 = 32;
 
-/// A change of overwritten data, which has no checksum.
+/// A change of overwritten data behind the back of the mounts.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(super) enum Corruption {
     /// One bit of a file's data changes.
@@ -43,6 +44,7 @@ impl Soak<'_> {
         let hosts = 0..self.clients.len();
         hosts.clone().try_for_each(|host| self.run(host, REMOVE_EXPORTS))?;
         self.say(self.hosts.sh(0, "outrider scrub --data --rate 1G $MOUNT")?.trim());
+        self.run(0, ALL_PROTECTED)?;
         hosts.clone().try_for_each(|host| self.run(host, NO_CHECKSUM_ERRORS))?;
         self.fail_over()?;
         self.recount()?;

@@ -76,6 +76,8 @@ impl Soak<'_> {
     pub(super) fn settle_incidents(&mut self) -> Result<(), Failure> {
         self.work.note_recovery();
         if std::mem::take(&mut self.expects_incidents) {
+            // A doubt that is settled later would leave its incident in another event.
+            self.run(0, "outrider checksums add -r $MOUNT/load")?;
             self.wait_for_reports()?;
             self.wait_until_shown()?;
             self.accept_incidents()?;

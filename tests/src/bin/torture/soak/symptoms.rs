@@ -51,9 +51,14 @@ impl Symptom {
         match self {
             Symptom::Loss => &["data-lost"],
             Symptom::Eio => &["calls-failing", "path-failing", "data-lost", "node-error"],
-            Symptom::Error => {
-                &["node-error", "calls-failing", "path-failing", "data-lost", "metadata-lost"]
-            }
+            Symptom::Error => &[
+                "node-error",
+                "calls-failing",
+                "path-failing",
+                "data-lost",
+                "metadata-lost",
+                "data-unconfirmed",
+            ],
         }
     }
 

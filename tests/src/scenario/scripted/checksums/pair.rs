@@ -2,6 +2,7 @@
 
 use super::super::calls::{File, call, create_named, fsync, write};
 use super::super::journals::stage::WRITER;
+use super::super::journals::stage::pair;
 use super::super::offline::agent::BLOCK;
 use super::super::offline::resize;
 use crate::check::Violation;
@@ -19,6 +20,7 @@ use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp, ChecksumR
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply};
 use outrider_core::format::checksums::Unit;
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::{BlockNo, Ino};
 use std::rc::Rc;
@@ -58,6 +60,12 @@ pub(in super::super) struct Pair {
 impl Pair {
     pub(in super::super) fn new(unit: Unit) -> Result<Pair, Violation> {
         Pair::on(Cluster::on_volume(false)?, unit)
+    }
+
+    /// The same on a volume whose overwrites remove their checksums.
+    pub(in super::super) fn without_marks(unit: Unit) -> Result<Pair, Violation> {
+        let plan = pair(15).features(INCOMPAT_DEFAULT & !INCOMPAT_REDUNDANCY);
+        Pair::on(plan.without_marks().clients_max(8).start()?, unit)
     }
 
     pub(in super::super) fn on(mut stage: Cluster, unit: Unit) -> Result<Pair, Violation> {

@@ -1,7 +1,7 @@
 //! Scripts for files with a history: copies that are gone, first overwrites, and many extents.
 
 use super::super::Script;
-use super::super::calls::{File, begin, begin_with, call, end, open, outcome, write};
+use super::super::calls::{File, begin, begin_with, call, end, open, outcome};
 use super::super::checksums::pair::Pair;
 use super::super::checksums::pair::Step::{Checksums, Commit, Fsync, Punch, Resize, Swap, Write};
 use super::super::journals::stage::{OTHER, WRITER, writer};
@@ -35,11 +35,11 @@ fn unshared() -> Result<(), Violation> {
     ] {
         let plan = plan().blocks(1 << 15).each_mount(|it| it.limits.data_blocks = 512);
         let mut pair = Pair::on(start(plan)?, Unit::Small)?;
-        // The removal of a checksum would redirect the write too.
         pair.run(&[Checksums(Off), Write(0, MIB), Commit, Swap, SHARE_ALL])?;
         pair.run(on_copy)?;
         pair.run(&[Swap])?;
-        let (before, steps) = (pair.blkno(LARGE)?, [Write(LARGE, BLOCK)]);
+        // A smaller write would be redirected, to save the wait for its mark.
+        let (before, steps) = (pair.blkno(LARGE)?, [Write(LARGE, LARGE)]);
         if is_in_place { pair.run_with_cuts(&steps) } else { pair.run(&steps) }?;
         let is_right = (pair.blkno(LARGE)? == before) == is_in_place;
         pair.stage.require(&format!("in place after {on_copy:?}: {is_in_place}"), is_right)?;
@@ -56,11 +56,6 @@ pub const FIRST_OVERWRITE: Script =
 fn first_overwrite() -> Result<(), Violation> {
     for unit in UNITS {
         let mut pair = Pair::on(start(plan().blocks(1 << 15))?, unit)?;
-        for name in ["a", "b", "c"] {
-            let other = pair.stage.file_with(WRITER, name, b"old")?;
-            pair.run(&[Fsync])?;
-            write(&mut pair.stage.world, other, 0, b"new")?;
-        }
         pair.run(&[Write(0, SIZE)])?;
         let first = pair.blkno(0)?;
         pair.run_with_cuts(&[Write(100, 16), Write(BLOCK, BLOCK), Write(SIZE - 9, 20)])?;
@@ -71,45 +66,6 @@ fn first_overwrite() -> Result<(), Violation> {
         finish(pair)?;
     }
     Ok(())
-}
-
-/// Scattered overwrites cost only their own checksums, until syncs have made the file pay for them.
-pub const SCATTERED: Script = Script { name: "margins are earned by syncs", run: scattered };
-
-fn scattered() -> Result<(), Violation> {
-    let mut pair = Pair::on(start(plan().blocks(1 << 15))?, Unit::Small)?;
-    (0..MIB / LARGE).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
-    let overwrite = |number: u64| Write((20 * number + 9) * BLOCK, BLOCK);
-
-    let unsynced = [0, 1, 2].map(overwrite);
-    pair.run_with_cuts(&unsynced)?;
-    pair.lacks(3 * BLOCK, &unsynced)?;
-
-    // After seven of these syncs, the file is overwritten in place.
-    (3..10).try_for_each(|number| pair.run(&[overwrite(number), Fsync]))?;
-    let before = pair.blkno(40 * BLOCK)?;
-    pair.run_with_cuts(&[Write(40 * BLOCK, BLOCK)])?;
-    let is_in_place = pair.blkno(40 * BLOCK)? == before;
-    pair.stage.require("a database's block stays", is_in_place)?;
-    // The margins have doubled up to half of the file.
-    pair.lacks(MIB / 2 + MIB / 4, &[])?;
-    finish(pair)
-}
-
-/// A log that rewrites its last bytes with each record soon stops paying for syncs.
-pub const TRAILER: Script = Script { name: "margins are earned by appends", run: trailer };
-
-fn trailer() -> Result<(), Violation> {
-    // A smaller volume's journal would fill up, and a transaction can cost an entry of its own.
-    let mut pair = Pair::on(start(plan().blocks(1 << 18))?, Unit::Small)?;
-    let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
-    pair.run(&[Write(0, BLOCK), Fsync])?;
-
-    let before = entries(&pair);
-    (1..=40).try_for_each(|number| pair.run(&[Write(number * BLOCK - 100, BLOCK + 100), Fsync]))?;
-    let spent = entries(&pair) - before;
-    pair.stage.require(&format!("40 syncs take {spent} entries"), spent <= 40 + 8)?;
-    finish(pair)
 }
 
 /// Another host gets the lock of a file while its truncation still has extents to free.

@@ -77,6 +77,12 @@ impl Cluster {
         pair(15).in_place().clients_max(8).start()
     }
 
+    /// That volume, and one without marks. There, neither the sync of a mark nor a checksum hides
+    /// a fault of an overwrite.
+    pub(in crate::scenario::scripted) fn in_place_both() -> Result<[Cluster; 2], Violation> {
+        Ok([Cluster::in_place()?, pair(15).in_place().without_marks().clients_max(8).start()?])
+    }
+
     /// Partitions the writer from all servers.
     pub(in crate::scenario::scripted) fn partition(&mut self, how_long: Duration) {
         partition(&mut self.world, WRITER, SERVERS, how_long);

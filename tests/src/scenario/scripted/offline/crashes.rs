@@ -70,7 +70,10 @@ fn audit_replay(image: DiskImage, volume: Super) -> Result<(), Violation> {
 
 /// Starts with a committed file, whose mtime is not that of later writes.
 fn start(data: &[u8]) -> Result<(Cluster, File), Violation> {
-    let mut stage = Cluster::in_place()?;
+    start_on(Cluster::in_place()?, data)
+}
+
+fn start_on(mut stage: Cluster, data: &[u8]) -> Result<(Cluster, File), Violation> {
     let file = stage.file_with(WRITER, "file", data)?;
     change(&mut stage.world, file, 5)?;
     run(&mut stage.world, SECOND * 2)?;
@@ -97,8 +100,12 @@ pub const POWER_CUTS: Script =
     Script { name: "the power fails around a release and a stage", run: power_cuts };
 
 fn power_cuts() -> Result<(), Violation> {
+    Cluster::in_place_both()?.into_iter().try_for_each(power_cuts_on)
+}
+
+fn power_cuts_on(stage: Cluster) -> Result<(), Violation> {
     let data = content(10);
-    let (mut stage, mut file) = start(&data)?;
+    let (mut stage, mut file) = start_on(stage, &data)?;
     let (volume, ino) = (stage.volume, file.ino);
     stage.world.disk_mut().record();
     let sealed = stage.seal(WRITER, ino)?;

@@ -19,7 +19,11 @@ fn move_op(source: File, range: ByteRange, target: File, block: u64) -> Op {
 pub const APPENDED: Script = Script { name: "blocks move behind a file's end", run: appended };
 
 fn appended() -> Result<(), Violation> {
-    let (mut stage, data) = (Cluster::in_place()?, content(30));
+    Cluster::in_place_both()?.into_iter().try_for_each(appended_on)
+}
+
+fn appended_on(mut stage: Cluster) -> Result<(), Violation> {
+    let data = content(30);
     let theirs = stage.file_with(OTHER, "source", &content(10))?;
     let target @ File { ino, handle, .. } = stage.file_with(WRITER, "target", &content(20))?;
     let source = stage.open_at_once(WRITER, theirs.ino)?;

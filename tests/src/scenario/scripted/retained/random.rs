@@ -135,7 +135,9 @@ fn die(stage: &mut Cluster, rng: &mut Rng, names: &mut Vec<String>) -> Result<()
         run(&mut stage.world, rng.span(MICRO, MILLI * 10))?;
         stage.world.crash(leader);
     }
-    stage.world.run_until(SECOND * 6, |world| world.disk().is_writing(victim))?;
+    // It dies while it writes a mark, or data.
+    let bytes = if rng.below(4) == 0 { &[] } else { &LATE[..1] };
+    stage.world.run_until(SECOND * 6, |world| world.disk().is_writing_bytes(victim, bytes))?;
     stage.world.crash(victim);
     let died_at = stage.world.now();
     let mut files = Vec::new();

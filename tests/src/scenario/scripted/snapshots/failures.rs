@@ -18,7 +18,7 @@ use crate::crash::{Bounds, explore};
 use crate::scenario::events::snapshots::{creation, spec};
 use crate::sim::cluster::Cluster;
 use crate::sim::platform::resources::Resources;
-use crate::sim::platform::{Platform, WriteFault};
+use crate::sim::platform::{Platform, TIMING, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::OpError;
@@ -118,6 +118,8 @@ fn partitioned() -> Result<(), Violation> {
         stage.cut(WRITER, leader, SECOND);
         results.push(await_answer(stage, operator)?);
         pair.run(&[Write(0, 9), Commit, Commit])?;
+        // Without a mark to clear, each freeze takes the same time.
+        pair.stage.wait(TIMING.mark_period)?;
     }
     let has_both =
         [FreezeResult::Expired, FreezeResult::Unconfirmed].map(|it| results.contains(&Ok(it)));

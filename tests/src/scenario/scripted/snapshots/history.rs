@@ -17,6 +17,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::MountState;
+use outrider_core::client::op::checksums::ChecksumAction;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::Ino;
@@ -72,11 +73,14 @@ impl History {
         Ok(())
     }
 
-    /// Creates a file with random blocks. If it is written twice, it has no checksums.
+    /// Creates a file with random blocks. If it is written twice, its checksums are off.
     pub fn put(&mut self, name: &str, blocks: u64, writes: usize) -> Result<Ino, Violation> {
         let world = &mut self.pair.stage.world;
         let (file, mut data) =
             (create_named(world, WRITER, name)?, vec![0; (blocks * BLOCK) as usize]);
+        if writes > 1 {
+            call(world, WRITER, checksum_op(file.ino, ChecksumAction::Off))?;
+        }
         for _ in 0..writes {
             self.rng.fill(&mut data);
             write(world, file, 0, &data)?;

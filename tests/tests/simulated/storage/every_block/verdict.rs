@@ -44,6 +44,7 @@ fn described(items: &[(ItemKey, Value<'_>)]) -> BTreeSet<Ino> {
                 | ItemKey::Xattr { ino, .. }
                 | ItemKey::Symlink { ino, .. }
                 | ItemKey::Checksums { ino, .. }
+                | ItemKey::Mark(ino)
                 | ItemKey::Extent { ino, .. },
                 _,
             )

@@ -274,6 +274,7 @@ impl Volume {
             in_use: &metadata,
             blocks_kept_free: self.blocks_kept_free,
             has_quotas: self.has_quotas,
+            has_marks: false,
             has_reused_blocks: self.has_reused_blocks,
             next_ino: self.next_ino,
             next_seq: self.seq,

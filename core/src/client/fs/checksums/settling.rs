@@ -1,0 +1,163 @@
+//! Settling, which ends the [doubts](crate::client::fs::marks) of a file by reading them.
+//!
+//! The task has the file's exclusive claim and its write lock.
+//!
+//! # Invariants
+//!
+//! * A unit that matches keeps its checksum. So does one whose mismatch is not excused.
+//! * Any other unit gets the sum of two equal reads, which have followed a sync.
+//! * No file is settled while an evicted client can write it.
+//! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
+//!   those ranges, or a sound overwrite, so the operator has to decide.
+//! * The position is part of the mark, so a new doubt in a region that it has passed resets it.
+
+use super::commands::{ADDED_WEIGHT, PIECES_MAX};
+use super::pieces::{CorruptUnits, Piece};
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::{Fs, OpAttempt, Stop};
+use crate::client::op::OpError;
+use crate::client::op::checksums::Settled;
+use crate::format::Ino;
+use crate::format::checksums::Unit;
+use crate::format::item::{Inode, Mapping};
+use crate::format::key::FileBlock;
+use crate::mutant;
+use core::ops::Range;
+
+impl Fs<'_> {
+    /// What has been settled in a file since the last call, for a report.
+    pub fn poll_settled(&mut self) -> Option<Settled> {
+        self.checksums.settled.pop_front()
+    }
+
+    fn note_settled(&mut self, news: Settled) {
+        let all = &mut self.checksums.settled;
+        match all.iter_mut().find(|known| known.ino == news.ino) {
+            Some(known) => {
+                known.units += news.units;
+                known.start = known.start.min(news.start);
+                known.end = known.end.max(news.end);
+            }
+            // One operation settles one file, and the platform polls after each.
+            None => _ = all.push_back(news),
+        }
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Settles a bounded part of a file's doubts. Returns whether none is left.
+    pub(super) fn settle(&mut self, ino: Ino, inode: &mut Inode) -> Result<bool, Stop> {
+        while let Some(doubt) = self.doubts(ino)?.and_then(|mark| mark.doubts().next()) {
+            let is_retained = self.is_retained(ino)?;
+            mutant!(SettledWhileRetained => let is_retained = false);
+            if is_retained {
+                return Err(OpError::Busy.into());
+            }
+            if self.task.checksums.pieces >= PIECES_MAX {
+                return Ok(false);
+            }
+            self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
+        }
+        Ok(true)
+    }
+
+    /// Settles the first bytes of a doubt, and returns the weight of that work.
+    fn settle_start_of(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        doubt: &Range<u64>,
+    ) -> Result<u32, Stop> {
+        let unit = inode.checksums.active_unit().filter(|_| doubt.start < inode.size);
+        let extent = self.extent(ino, FileBlock(doubt.start / BLOCK))?;
+        let Some((unit, extent)) = unit.zip(extent) else {
+            self.fs.changes.clear();
+            return self.settle_below(ino, u64::MAX).map(|()| 1);
+        };
+
+        // The position advances by whole large units.
+        let first_data = match extent.mapping {
+            Mapping::Data(_) => extent.first().0 * BLOCK,
+            _ => (extent.last.0 + 1) * BLOCK,
+        };
+        if first_data >= doubt.start + Unit::Large.bytes() {
+            self.fs.changes.clear();
+            return self.settle_below(ino, first_data).map(|()| 1);
+        }
+
+        let piece = self.map_whole_large_units((ino, inode), unit, doubt.clone())?;
+        self.settle_piece(ino, inode, &piece).map(|()| ADDED_WEIGHT)
+    }
+
+    fn settle_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
+        let units = piece.unit.touched(&piece.bytes);
+        self.await_own_writes(ino, inode)?;
+        self.read_piece((ino, inode), piece)?;
+
+        let mut replaced = self.units_to_replace(ino, piece)?;
+        if replaced != CorruptUnits::default() {
+            self.read_until_confirmed((ino, inode), piece)?;
+            replaced = self.units_to_replace(ino, piece)?;
+        }
+
+        let first = FileBlock(piece.bytes.start / BLOCK);
+        let sums = self.task.checksums.sums.clone();
+        let mut news = Settled { ino, units: 0, start: u64::MAX, end: 0 };
+        self.fs.changes.clear();
+        self.put_checksums(ino, &units, false, |number, stored| {
+            let (byte, bit) = piece.bit(number);
+            if replaced[byte] & bit == 0 {
+                return stored;
+            }
+            news.units += 1;
+            news.start = news.start.min(number * piece.unit.bytes());
+            news.end = (number + 1) * piece.unit.bytes();
+            Some(piece.unit.combine(number, first, &sums))
+        })?;
+
+        self.settle_below(ino, piece.bytes.end.next_multiple_of(Unit::Large.bytes()))?;
+        if news.units > 0 {
+            self.fs.note_settled(news);
+        }
+        Ok(())
+    }
+
+    /// The units of a piece that its last reading does not match, and that are in doubt.
+    fn units_to_replace(&mut self, ino: Ino, piece: &Piece) -> Result<CorruptUnits, Stop> {
+        let units = piece.unit.touched(&piece.bytes);
+        let first = FileBlock(piece.bytes.start / BLOCK);
+        let loaded = self.load_checksums(ino, &units)?;
+
+        let mut replaced = CorruptUnits::default();
+        for number in units.filter(|number| piece.data_bytes(*number) > 0) {
+            let sum = piece.unit.combine(number, first, &self.task.checksums.sums);
+            let span = piece.unit.span(number..number + 1);
+            if loaded.get(number).is_none_or(|stored| stored == sum) {
+                continue;
+            }
+            if self.is_excused(ino, &span)? {
+                let (byte, bit) = piece.bit(number);
+                replaced[byte] |= bit;
+            } else if self.is_in_doubt(ino, &span)? && self.has_unlisted_bad_data(ino) {
+                mutant!(SettledDespiteUnlistedData => continue);
+                return Err(OpError::Busy.into());
+            }
+        }
+        Ok(replaced)
+    }
+
+    /// The first piece of these bytes that ends with a large unit, or with the file.
+    fn map_whole_large_units(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        unit: Unit,
+        bytes: Range<u64>,
+    ) -> Result<Piece, Stop> {
+        let piece = self.map_piece((ino, inode), unit, bytes)?;
+        let excess = piece.bytes.end % Unit::Large.bytes();
+        if excess == 0 || piece.bytes.end == inode.size {
+            return Ok(piece);
+        }
+        self.map_piece((ino, inode), unit, piece.bytes.start..piece.bytes.end - excess)
+    }
+}

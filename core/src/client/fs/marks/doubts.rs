@@ -1,0 +1,129 @@
+//! Doubts: the marks that have outlived their writers.
+//!
+//! # Invariants
+//!
+//! * A mismatch is excused only in a doubt, only in a block that an overwrite can have touched, and
+//!   never in one that is listed as bad.
+//! * Only [settling](crate::client::fs::checksums) ends a doubt.
+//! * Blocks that go to another file take their doubts along, as they do their checksums.
+
+use super::table::MarkedFile;
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::pools::admission::Effect;
+use crate::client::fs::{OpAttempt, Stop};
+use crate::format::Ino;
+use crate::format::item::Mapping;
+use crate::format::marks::{Mark, Regions};
+use crate::mutant;
+use core::ops::Range;
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// The file's mark, if that has doubts.
+    pub(in crate::client::fs) fn doubts(&mut self, ino: Ino) -> Result<Option<Mark>, Stop> {
+        Ok(self.find_mark(ino)?.filter(|mark| mark.doubts().next().is_some()))
+    }
+
+    /// Whether a mismatch of the unit with these bytes proves nothing.
+    pub(in crate::client::fs) fn is_excused(
+        &mut self,
+        ino: Ino,
+        unit: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        if !self.is_in_doubt(ino, unit)? {
+            return Ok(false);
+        }
+        self.fs.fill_in_soon(ino);
+        mutant!(ListedUnitExcused => return Ok(true));
+        Ok(!self.is_listed_as_bad(ino, unit)?)
+    }
+
+    /// Whether the unit with these bytes may have changed without its checksum.
+    pub(in crate::client::fs) fn is_in_doubt(
+        &mut self,
+        ino: Ino,
+        unit: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        let Some(mark) = self.doubts(ino)? else { return Ok(false) };
+        let mut is_excused = false;
+        let mut at = unit.start / BLOCK;
+        let end = unit.end.div_ceil(BLOCK);
+        while at < end {
+            let (mapping, len) = self.run_at(ino, at, end - at)?;
+            if let Some(Mapping::Data(data)) = mapping {
+                is_excused |= mark.excuses(at * BLOCK, data);
+            }
+            at += len;
+        }
+        Ok(is_excused)
+    }
+
+    /// Ends the doubts of a file below this offset, together with the edits that are collected.
+    pub(in crate::client::fs) fn settle_below(&mut self, ino: Ino, end: u64) -> Result<(), Stop> {
+        let settled = self.mark_or_empty(ino)?.settled_below(end);
+        self.put_mark(ino, &settled)?;
+        self.apply_invisible(Effect::Frees)?;
+
+        // What was read may only be in the device's cache.
+        self.fs.marks.expose(self.cx.items.edits());
+        if let Some(own) = self.fs.marks.get_mut(ino) {
+            own.stored = settled;
+        }
+        Ok(())
+    }
+
+    /// Keeps the doubts of a file's blocks that are about to become cloned. The task has the file's
+    /// write lock.
+    pub(in crate::client::fs) fn prepare_doubts_for_clone(&mut self, ino: Ino) -> Result<(), Stop> {
+        mutant!(CloneEndsSourceDoubt => return Ok(()));
+        let Some(old) = self.doubts(ino)?.filter(|mark| !mark.has_clones) else { return Ok(()) };
+        let new = Mark { has_clones: true, ..old };
+        self.store_mark(ino, &new)?;
+        if let Some(own) = self.fs.marks.get_mut(ino) {
+            own.stored = new;
+        }
+        Ok(())
+    }
+
+    /// Prepares a target for the checksums of these bytes of a source, which it gets from offset
+    /// `to` on. The task has the target's write lock.
+    pub(in crate::client::fs) fn pass_on_doubts(
+        &mut self,
+        (source, bytes): (Ino, &Range<u64>),
+        (target, to): (Ino, u64),
+    ) -> Result<(), Stop> {
+        // The source's own mark does not cover the target.
+        if let Some(written_edits) = self.fs.marks.get(source).map(|own| own.written_edits) {
+            self.fs.marks.expose(written_edits);
+        }
+
+        mutant!(CloneDropsDoubt => return Ok(()));
+        let Some(doubted) = self.doubts(source)? else { return Ok(()) };
+        let in_target = |doubt: Range<u64>| {
+            let start = doubt.start.max(bytes.start);
+            let end = doubt.end.min(bytes.end);
+            (start < end).then(|| start - bytes.start + to..end - bytes.start + to)
+        };
+
+        let old = self.mark_or_empty(target)?;
+        let own = self.fs.marks.get(target).copied();
+        let mut file = own.unwrap_or(MarkedFile::new(self.cx.locks.lock_of(target), old));
+        for doubt in doubted.doubts().filter_map(in_target) {
+            file.grow_to(doubt.end);
+            file.stored.has_clones = true;
+            file.stored.horizon = file.stored.horizon.min(doubted.horizon);
+            file.stored = file.stored.with_doubts(Regions::of(file.stored.touched(&doubt)));
+        }
+        if file.stored == old {
+            return Ok(());
+        }
+
+        self.add_to_index(target)?;
+        self.store_mark(target, &file.stored)?;
+        if own.is_some() {
+            file.on_stored(self.cx.items.edits(), self.cx.now);
+            self.fs.marks.insert(target, file);
+        }
+        self.fs.fill_in_soon(target);
+        Ok(())
+    }
+}

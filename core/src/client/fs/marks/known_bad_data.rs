@@ -1,0 +1,126 @@
+//! The [list of bad data](crate::format::bad_data), whose blocks no doubt excuses.
+//!
+//! The mount that has left a doubt may have found corruption in it before. Only the list remembers
+//! that. The platform reads it when a task meets a mismatch in a doubt, which is rare.
+//!
+//! An entry outlasts the overwrite that heals its block. A further overwrite and a crash would then
+//! make sound data fail. So a mount that has marks also reads the list once in each period, and
+//! redirects small writes of listed blocks, which ends their entries.
+//!
+//! # Invariants
+//!
+//! * A task uses only a reading that has begun after it first asked for one, and after the leader
+//!   has taken this mount's last report.
+//! * If the list cannot be read, the task fails. It neither excuses nor reports the mismatch.
+
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::{OpAttempt, Stop, Wait};
+use crate::client::op::OpError;
+use crate::format::Ino;
+use crate::format::bad_data::{BadRange, BadRanges, Fault};
+use crate::mutant;
+use core::ops::Range;
+
+/// The last reading of the list. Readings are numbered from 1.
+#[derive(Debug, Clone, Default)]
+pub(in crate::client) struct KnownBadData {
+    /// `None` if that reading has failed.
+    entries: Option<BadRanges>,
+    begun: u64,
+    ended: u64,
+    /// A task waits for a reading that has not begun.
+    is_wanted: bool,
+    /// The first reading that has all of this mount's reports.
+    first_complete: u64,
+}
+
+impl KnownBadData {
+    /// The number of a reading that the platform should begin.
+    pub(in crate::client) fn poll_reading(&mut self) -> Option<u64> {
+        core::mem::take(&mut self.is_wanted).then(|| {
+            self.begun += 1;
+            self.begun
+        })
+    }
+
+    pub(in crate::client) fn on_read(&mut self, number: u64, entries: Option<&BadRanges>) {
+        if number > self.ended {
+            self.ended = number;
+            self.entries = entries.cloned();
+        }
+    }
+
+    /// Records that the leader has taken a report, which the mount therefore forgets.
+    pub(in crate::client) fn on_reported(&mut self) {
+        self.first_complete = self.begun + 1;
+        self.refresh();
+    }
+
+    /// Asks for a reading that no task waits for.
+    pub(in crate::client) fn refresh(&mut self) {
+        self.is_wanted = true;
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Whether any of these bytes of a file are known to be bad, or may be among its unlisted
+    /// ranges.
+    pub(super) fn is_listed_as_bad(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<bool, Stop> {
+        self.await_bad_data_list()?;
+
+        let blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
+        let mut index = 0;
+        while let Some(entry) = self.known_bad_range(index) {
+            let is_bad = match entry.fault {
+                Fault::More => self.is_entry_of(&entry, ino),
+                Fault::Unreadable => Ok(false),
+                // A clone has the blocks at the same place.
+                Fault::Corrupt | Fault::Doubtful => self.has_blocks_of(&entry, ino, &blocks),
+            };
+            match is_bad {
+                // A read cannot wait for the leader. The entry is of a snapshot, so this file is
+                // live, and has overwritten no block that it shares with that.
+                Ok(false) | Err(Stop::Wait(Wait::Snapshots)) => {}
+                result => return result,
+            }
+            index += 1;
+        }
+        Ok(false)
+    }
+
+    /// Whether a file has more bad data than the list has room for. The task has read the list.
+    pub(in crate::client::fs) fn has_unlisted_bad_data(&self, ino: Ino) -> bool {
+        self.known_bad_ranges().any(|entry| entry.fault == Fault::More && entry.ino == ino)
+    }
+
+    /// Whether any of these blocks of the device was listed as corrupt at the last reading.
+    pub(in crate::client::fs) fn was_listed_as_corrupt(&self, blocks: &Range<u64>) -> bool {
+        mutant!(HealedBlockStaysListed => return false);
+        self.known_bad_ranges().filter(|entry| entry.fault == Fault::Corrupt).any(|entry| {
+            entry.blkno.0 < blocks.end && blocks.start < entry.blkno.0 + u64::from(entry.blocks)
+        })
+    }
+
+    fn await_bad_data_list(&mut self) -> Result<(), Stop> {
+        let known = &mut self.fs.known_bad_data;
+        let own = *self.task.bad_data_reading.get_or_insert(known.begun + 1);
+        let needed = own.max(known.first_complete);
+
+        known.is_wanted |= needed > known.begun;
+        match known.entries {
+            _ if needed > known.ended => Err(Wait::BadData.into()),
+            None => Err(OpError::Io.into()),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// The entries of the list, and those that the leader has yet to list.
+    fn known_bad_ranges(&self) -> impl Iterator<Item = BadRange> {
+        let listed = self.fs.known_bad_data.entries.iter().flat_map(BadRanges::all);
+        listed.chain(self.fs.bad_data.corrupt()).copied()
+    }
+
+    fn known_bad_range(&self, index: usize) -> Option<BadRange> {
+        self.known_bad_ranges().nth(index)
+    }
+}
