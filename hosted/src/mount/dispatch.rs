@@ -4,18 +4,16 @@
 //!
 //! | | function | module | step |
 //! |---|---|---|---|
-//! | 1 | `handle_request` | here | receives it; replies at once to status attributes and rejected
-//! requests | | 2 | `register` | here | records it as [`Pending`]; a page read or a write then
-//! waits in its file's queue in [`Coherence`] | | 3 | `admit` | [`admission`] | queues it while the
-//! client has no slot for its user | | 4 | `submit` | [`admission`] | passes it to the client,
-//! under the client's lock | | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of
-//! the client: a transfer to 6, a result to 8; a credentials check is answered in place | | 6 |
-//! `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write
-//! before it reaches the device | | 7 | `end_transfer` | [`transfers`] | resumes the client, which
-//! leads back to 5 | | 8 | `complete` | [`reply`] | removes the [`Pending`] record, after any delay
-//! that [`Coherence`] needs; that can lead back to 3 | | 9 | `send_reply` | [`reply`] | chooses the
-//! error ([`errno`]), and has [`Coherence`] record the reply and limit its TTLs | | 10 |
-//! `write_reply` | [`reply`] | writes the reply to the kernel |
+//! | 1 | `handle_request` | here | receives it; replies at once to status attributes and rejected requests |
+//! | 2 | `register` | here | records it as [`Pending`]; a page read or a write then waits in its file's queue in [`Coherence`] |
+//! | 3 | `admit` | [`admission`] | queues it while the client has no slot for its user |
+//! | 4 | `submit` | [`admission`] | passes it to the client, under the client's lock |
+//! | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of the client: a transfer to 6, a result to 8; a credentials check is answered in place |
+//! | 6 | `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write before it reaches the device |
+//! | 7 | `end_transfer` | [`transfers`] | resumes the client, which leads back to 5 |
+//! | 8 | `complete` | [`reply`] | removes the [`Pending`] record, after any delay that [`Coherence`] needs; that can lead back to 3 |
+//! | 9 | `send_reply` | [`reply`] | chooses the error ([`errno`]), and has [`Coherence`] record the reply and limit its TTLs |
+//! | 10 | `write_reply` | [`reply`] | writes the reply to the kernel |
 //!
 //! A request has no thread of its own: the thread that unblocks it runs its next stages. Stage 5
 //! can therefore nest, because a completed request frees a slot or a buffer that another waits for.

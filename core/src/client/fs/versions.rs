@@ -7,9 +7,8 @@
 //!
 //! | bytes change by | the stamp is |
 //! |---|---|
-//! | a new mapping or size: a redirect, a first write, a punch, a truncation, a clone or a move |
-//! part of the same change | | a transfer to blocks that hold the file's data | a change of its
-//! own, before the transfer |
+//! | a new mapping or size: a redirect, a first write, a punch, a truncation, a clone or a move | part of the same change |
+//! | a transfer to blocks that hold the file's data | a change of its own, before the transfer |
 //!
 //! # Invariants
 //!
