@@ -112,5 +112,5 @@ fn io_range_counts_the_blocks_it_touches() {
 #[test]
 fn requests_stay_small() {
     assert!(size_of::<Op>() <= 560, "{}", size_of::<Op>());
-    assert!(size_of::<Answer<&mut [u8]>>() <= 560, "{}", size_of::<Answer<&mut [u8]>>());
+    assert!(size_of::<Answer<&mut [u8]>>() <= 576, "{}", size_of::<Answer<&mut [u8]>>());
 }

@@ -111,7 +111,7 @@ fn invalid_item_keys_are_rejected() {
         (Key::xattr(Ino(1), 5, 0, 129), Corruption::Value),
         (Key::symlink(Ino(1), 8), Corruption::Value),
         (Key::extent(Ino(1), FileBlock(1 << 51)), Corruption::Value),
-        (Key { kind: 9, ..Key::inode(Ino(1)) }, Corruption::Value),
+        (Key { kind: 10, ..Key::inode(Ino(1)) }, Corruption::Value),
         (Key { third: 1, ..Key::inode(Ino(1)) }, Corruption::Reserved),
         (Key { fourth: 1, ..Key::orphan(Ino(1)) }, Corruption::Reserved),
         (Key { first: 1, ..Key::meta_seq(Seq(1), Ino(1)) }, Corruption::Reserved),
