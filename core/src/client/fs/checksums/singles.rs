@@ -62,7 +62,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         let mut room = value_buf();
         while !units.is_empty() {
-            let [first, last] = [units.start, units.end - 1].map(|it| Key::single_sum(ino, it));
+            let first = Key::single_sum(ino, units.start);
+            let last = Key::single_sum(ino, units.end - 1);
             let Some(found) = self.next(first, last, &mut room)? else { break };
             let ItemKey::Checksums { index, single: Some(position), .. } = found.key else {
                 return Err(OpError::Io.into());

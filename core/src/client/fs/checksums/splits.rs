@@ -104,7 +104,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         for (number, rest) in units.clone().zip(rests) {
             let Some(old) = self.split_sum(ino, number)? else { return Ok(false) };
             let blocks = blocks_in(number, bytes);
-            let new = old.with(blocks.clone(), |it| sums[(it - bytes.start / BLOCK) as usize]);
+            let first_block = bytes.start / BLOCK;
+            let new = old.with(blocks.clone(), |block| sums[(block - first_block) as usize]);
 
             // A crash during a punch can leave the split sum of a unit that has no data.
             let is_in_force = Some(old.with(blocks, |_| 0).checksum()) == rest;

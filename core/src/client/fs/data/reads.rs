@@ -110,9 +110,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.refuse_withheld(ino, from..end)?;
         let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
         let widen = |unit: Option<Unit>, bytes: Range<u64>| {
-            unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)))
+            unit.map_or(bytes.clone(), |unit| unit.span(unit.touched(&bytes)))
         };
-        let (whole, size) = (widen(unit, at..end), inode.size);
+        let whole = widen(unit, at..end);
+        let size = inode.size;
         mutant!(TailBytesSummed => let size = size.next_multiple_of(BLOCK));
         let unit = unit.map(|unit| self.unit_to_read(ino, unit, &(from..end))).transpose()?;
         let widened = widen(unit, from..end);
