@@ -61,6 +61,8 @@
 //!   transactions are empty ones, which advance its sequence number.
 
 use crate::arena::Arena;
+use crate::client::op::checksums::Settled;
+use crate::format::Ino;
 use crate::format::bad_data::BadRanges;
 use crate::mutant;
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
@@ -288,12 +290,18 @@ impl<'m> Mount<'m> {
 
     /// Whether the file's mark is this mount's own, so that its written regions are no doubts.
     #[must_use]
-    pub fn owns_mark(&self, ino: crate::format::Ino) -> bool {
+    pub fn owns_mark(&self, ino: Ino) -> bool {
         self.engine.fs.marks.contains(ino)
     }
 
+    /// Whether the mount has met a mark that has outlived its writer.
+    #[must_use]
+    pub fn has_found_doubt(&self) -> bool {
+        self.engine.fs.marks.has_found_doubt
+    }
+
     /// What has been settled in a file since the last call, for a report.
-    pub fn poll_settled(&mut self) -> Option<crate::client::op::checksums::Settled> {
+    pub fn poll_settled(&mut self) -> Option<Settled> {
         self.engine.fs.poll_settled()
     }
 

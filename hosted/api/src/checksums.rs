@@ -4,8 +4,8 @@ use crate::call::emit_checksums;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 use outrider_core::client::op::checksums::{
-    CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumOp, ChecksumRecord, PIECE_CLONED,
-    PieceRecord,
+    CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, CHECKSUMS_UNFOLDED, ChecksumOp,
+    ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
 use outrider_core::format::Ino;
 use std::ops::Range;
@@ -32,6 +32,8 @@ pub struct Checksums {
     /// A crash or a failed write has left regions in which a mismatch proves nothing. Adding ends
     /// that.
     pub has_doubts: bool,
+    /// Small overwrites have left checksums in a form that takes more space. Adding ends that.
+    pub is_unfolded: bool,
     /// Bytes of data that have a checksum.
     pub protected: u64,
     /// Bytes of data that have none. Holes and offline data count as neither.
@@ -121,6 +123,7 @@ impl Volume {
             is_on: record.flags.get() & CHECKSUMS_ON != 0,
             is_excluded: record.flags.get() & CHECKSUMS_EXCLUDED != 0,
             has_doubts: record.flags.get() & CHECKSUMS_DOUBTED != 0,
+            is_unfolded: record.flags.get() & CHECKSUMS_UNFOLDED != 0,
             protected: record.protected.get(),
             unprotected: record.unprotected.get(),
             added: record.added.get(),

@@ -33,6 +33,7 @@ pub(crate) struct Found {
     pub(crate) unprotected: u64,
     pub(crate) added: u64,
     pub(crate) has_doubts: bool,
+    pub(crate) is_unfolded: bool,
     /// In order, with adjacent ranges merged.
     pub(crate) corrupt: Vec<Range<u64>>,
     pub(crate) unreadable: Vec<Range<u64>>,
@@ -51,10 +52,16 @@ impl Found {
         self.added += other.added;
     }
 
+    /// Whether [`Files::add`] has work in it.
+    pub(crate) const fn needs_adding(&self) -> bool {
+        self.unprotected > 0 || self.has_doubts || self.is_unfolded
+    }
+
     /// Adds a later part of the same file.
     fn append(&mut self, later: Found) {
         self.add_counts(&later);
         self.has_doubts |= later.has_doubts;
+        self.is_unfolded |= later.is_unfolded;
         self.digest = self.digest.wrapping_add(later.digest);
         for (all, new) in
             [(&mut self.corrupt, later.corrupt), (&mut self.unreadable, later.unreadable)]
@@ -129,7 +136,7 @@ impl Files {
             false => self.walk(ino, 0..old.size, Show, found)?,
         }
         let is_off = if stat.kind == FileKind::Directory { old.is_excluded } else { !old.is_on };
-        let has_work = is_off || changes_unit || old.has_doubts || found.unprotected > 0;
+        let has_work = is_off || changes_unit || old.has_doubts || found.needs_adding();
         if is_skipped || !found.is_sound() || !has_work {
             return Ok(());
         }
@@ -180,7 +187,7 @@ impl Files {
         found: &mut Found,
     ) -> Result<Checksums> {
         let mut reply = self.volume.checksums(ino, bytes, action)?;
-        let Checksums { protected, unprotected, added, has_doubts, .. } = reply;
+        let Checksums { protected, unprotected, added, has_doubts, is_unfolded, .. } = reply;
         let corrupt = std::mem::take(&mut reply.corrupt);
         let (unreadable, digest) = (Vec::new(), digests::sum(&reply.pieces));
         found.append(Found {
@@ -188,6 +195,7 @@ impl Files {
             unprotected,
             added,
             has_doubts,
+            is_unfolded,
             corrupt,
             unreadable,
             digest,

@@ -38,8 +38,8 @@ enum Action {
     /// Read the listed files again, and remove those from the list that are sound now.
     ///
     /// Before it removes a file, it reads the volume's metadata, and lists the other files that
-    /// have the bad blocks. Data that has lost its checksum is taken to be
-    /// restored. It needs `CAP_SYS_ADMIN`, and a path in a mount without subdir.
+    /// have the bad blocks. Data that has lost its checksum is taken to be restored. It needs
+    /// `CAP_SYS_ADMIN`, and a path in a mount without subdir.
     Verify {
         /// Read at most SIZE bytes of protected data per second.
         #[arg(long, value_name = "SIZE", value_parser = parse_rate)]

@@ -1,4 +1,4 @@
-//! The readings of the list of bad data that a mount asks for before it excuses a mismatch.
+//! The readings of the list of bad data that a mount asks for, to know what no doubt excuses.
 
 use crate::volume::metadata::reader::Volume;
 use crate::volume::offline::replica::find_unless_volume;
@@ -21,15 +21,34 @@ pub(crate) fn serve(
     let device = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let serve = move || {
         let path = PathBuf::from(format!("/proc/self/fd/{}", device.as_raw_fd()));
-        numbers.iter().for_each(|number| answer(number, read(&path).as_ref()));
+        let mut source = None;
+        for number in numbers {
+            source = source.or_else(|| Source::open(&path));
+            answer(number, source.as_ref().and_then(Source::read).as_ref());
+        }
     };
     thread::Builder::new().name("bad-data-list".to_owned()).spawn(serve).map(drop)
 }
 
-/// The list of a volume or of a replica. `None` if it cannot be read, which `status` reports.
-fn read(path: &Path) -> Option<BadRanges> {
-    match find_unless_volume(path).ok()? {
-        Some(replica) => Some(replica.bad_data),
-        None => Some(Volume::open(path).ok()?.admin_state().ok()?.ranges),
+/// Where the list is. A failure to find or to read it is one that `status` reports.
+enum Source {
+    Volume(Box<Volume>),
+    /// A replica, which no update changes while it is mounted.
+    Replica(Box<BadRanges>),
+}
+
+impl Source {
+    fn open(path: &Path) -> Option<Source> {
+        Some(match find_unless_volume(path).ok()? {
+            Some(replica) => Source::Replica(Box::new(replica.bad_data)),
+            None => Source::Volume(Box::new(Volume::open(path).ok()?)),
+        })
+    }
+
+    fn read(&self) -> Option<BadRanges> {
+        match self {
+            Source::Volume(volume) => Some(volume.admin_state().ok()?.ranges),
+            Source::Replica(entries) => Some(BadRanges::clone(entries)),
+        }
     }
 }

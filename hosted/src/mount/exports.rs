@@ -32,6 +32,7 @@ mod in_flight;
 mod ledger;
 mod mappings;
 pub mod ownership;
+mod part;
 mod path;
 mod peer;
 mod reload;

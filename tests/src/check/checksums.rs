@@ -5,6 +5,7 @@
 //! * Every checksum in force matches the disk, in every state that a crash can leave, unless an
 //!   overwrite under a mark can have changed its unit.
 //! * No mount reports a mismatch.
+//! * In a run without failures, no mount finds a doubt. That catches a forgotten clearing.
 
 use super::Checker;
 use crate::check::image::amended;
@@ -81,13 +82,20 @@ pub struct ChecksumChecker {
     volume: Super,
     due: Time,
     verified: u64,
+    has_failures: bool,
 }
 
 impl ChecksumChecker {
     /// Checks this volume.
     #[must_use]
     pub fn new(volume: Super) -> ChecksumChecker {
-        ChecksumChecker { volume, due: Time(0), verified: 0 }
+        ChecksumChecker { volume, due: Time(0), verified: 0, has_failures: true }
+    }
+
+    /// Says whether hosts can crash or be evicted, and whether writes can fail.
+    #[must_use]
+    pub fn with_failures(self, has_failures: bool) -> ChecksumChecker {
+        ChecksumChecker { has_failures, ..self }
     }
 }
 
@@ -99,6 +107,11 @@ impl Checker for ChecksumChecker {
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
         if world.guest(host).is_some_and(|at: &Platform| at.mismatches > 0) {
             return Err(format!("{host} reports a mismatch"));
+        }
+        if !self.has_failures
+            && world.guest(host).is_some_and(|at: &Platform| at.mount.has_found_doubt())
+        {
+            return Err(format!("{host} finds a doubt, although nothing has failed"));
         }
         if world.now() >= self.due {
             self.due = world.now().plus(SECOND * 4);

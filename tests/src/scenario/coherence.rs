@@ -12,7 +12,7 @@
 //! * Without faults no call fails. Every call and every invalidation ends.
 
 use super::Scenario;
-use super::events::{Rules, Schedule};
+use super::events::{Event, Rules, Schedule};
 use crate::check::Violation;
 use crate::check::checksums::ChecksumChecker;
 use crate::check::volume::VolumeChecker;
@@ -93,7 +93,7 @@ fn world(seed: u64) -> World {
     let (cluster, files) = Files::make(seed, 1, schedule.features());
     let mut hosts = Hosts::new(seed, BUSY, plan.programs(files));
     hosts.behaviour.is_mount_slow = plan.is_mount_slow;
-    hosts.run_on(with_events(cluster.mounts(HOSTS).build(), &schedule))
+    hosts.run_on(with_events(cluster.mounts(HOSTS).build(), &schedule, false))
 }
 
 fn world_with_faults(seed: u64) -> World {
@@ -112,12 +112,13 @@ fn world_with_faults(seed: u64) -> World {
     hosts.tick = MILLI;
     hosts.results_min = RESULTS_MIN;
     hosts.behaviour.is_mount_slow = plan.is_mount_slow;
-    hosts.run_on(with_events(cluster, &schedule))
+    hosts.run_on(with_events(cluster, &schedule, true))
 }
 
 /// Adds the events, and the checkers of the volume.
-fn with_events(mut cluster: Cluster, schedule: &Schedule) -> Cluster {
+fn with_events(mut cluster: Cluster, schedule: &Schedule, has_faults: bool) -> Cluster {
+    let has_failures = has_faults || schedule.has(Event::BadDisk);
     cluster.world.add_checker(VolumeChecker::new(cluster.volume));
-    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
+    cluster.world.add_checker(ChecksumChecker::new(cluster.volume).with_failures(has_failures));
     schedule.start_on(cluster)
 }

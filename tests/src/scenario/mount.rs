@@ -145,7 +145,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
     world.add_checker(FeedChecker::new(feed_log));
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
-    world.add_checker(ChecksumChecker::new(volume));
+    world.add_checker(ChecksumChecker::new(volume).with_failures(!strict));
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
     let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };

@@ -133,7 +133,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         RefusedMergeDoubts => Script(marks::REFUSED),
         ClonedExtentExcused => Script(marks::CLONED_EXTENT),
         CloneEndsSourceDoubt => Script(marks::FAILED_WRITE),
-        HealedBlockStaysListed => Script(marks::HEALED),
+        ListedUnitKeepsChecksum => Script(marks::HEALED),
+        CorruptListedUnitUnprotected | ListedUnwriteNotPending => Script(marks::LISTED_NO_SYNC),
+        HealedUnitSyncedWithoutChecksum => Script(marks::HEALED_AND_SYNCED),
+        GuestBufferSummed => Hosted("summed_guest_buffer_is_caught"),
         SettledDespiteUnlistedData => Script(marks::UNLISTED),
         OldExtentExcused => Script(marks::OLD_EXTENT),
         UnfinishedWriteTrusted | MergeIgnoresDoubt | CloneDropsDoubt => Script(marks::FAILED_WRITE),
@@ -542,6 +545,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | ReplicaDeletesBaseEarly
         | ReplicaSkipsChecksums
         | ReplicaSkipsReadBack
+        | ReplicaTrustsDoubtedChecksum
         | ReplicaKeepsBadPending
         | ReplicaTrustsAnyKey
         | ReplicaOverwritesRemains

@@ -7,8 +7,10 @@
 
 use crate::cli::offline_data::sh;
 use crate::needs::Need;
+use crate::process::until;
 use crate::volume::Volume;
 use outrider_cluster::slow_disk::{Counts, HEARTBEAT_BLOCKS, SlowDisk};
+use outrider_core::format::layout::SLOTS;
 use outrider_tests::sim::rng::Rng;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use std::fs::{self, File};
@@ -51,6 +53,20 @@ impl Site {
         (0..mib).for_each(|nth| write(&file, nth * MIB, MIB));
         file.sync_all().unwrap();
         File::options().read(true).write(true).custom_flags(flags.bits() as i32).open(path).unwrap()
+    }
+
+    /// Overwrites a file, and awaits the reading of the list of bad data that follows a mount's
+    /// first mark. The next one comes half a minute later.
+    fn mark_first_file(&self) {
+        let file = self.file("first", 1, OFlags::empty());
+        self.disk.take_counts();
+        write(&file, 0, MIB);
+
+        let mut reads = 0;
+        until("the admin blocks are read", || {
+            reads += self.disk.take_counts().reads;
+            (reads >= 2 * SLOTS as u64).then_some(())
+        });
     }
 
     fn count(&self, calls: u64, call: impl FnMut(u64)) -> Counts {
@@ -152,6 +168,7 @@ fn patch_of_a_cold_protected_file_reads_its_block_once() {
             write(&file, 0, MIB);
             file.sync_all().unwrap();
         }
+        site.mark_first_file();
 
         let open = |name| File::options().write(true).open(site.at.join(name)).unwrap();
         let files = Vec::from_iter(files.iter().map(open));

@@ -311,6 +311,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
+    /// Likewise edits that a full volume admits, and for which no fdatasync needs to wait.
+    pub(super) fn apply_bookkeeping(&mut self) -> Result<(), Stop> {
+        let needed_for_data = self.fs.needed_for_data;
+        self.apply_invisible(Effect::Frees)?;
+        self.fs.needed_for_data = needed_for_data;
+        Ok(())
+    }
+
     /// Plans the edits in the item cache, and applies them.
     fn apply_admitted(&mut self) -> Result<(), Stop> {
         self.reserve_pending(self.fs.changes.pending.len())?;

@@ -25,6 +25,7 @@ mod clones;
 mod commands;
 mod gaps;
 mod items;
+mod listed;
 mod moves;
 mod old_sums;
 mod overwrites;
@@ -46,6 +47,7 @@ use crate::format::item::{FileKind, Inode};
 use core::ops::Range;
 use gaps::GapList;
 use heapless::{Deque, HistoryBuf};
+use listed::ListedOverwrite;
 use old_sums::{KnownBlocks, LastBlocks};
 use overwrites::{KnownRest, Rests, WrittenHead};
 use pieces::PieceRead;
@@ -135,6 +137,7 @@ pub(super) struct ChecksumTask {
     /// The last two units that it has read in order to change them in part.
     known_rests: HistoryBuf<KnownRest, 2>,
     written_head: Option<WrittenHead>,
+    listed: Option<ListedOverwrite>,
     /// What stays of the units of its transfer, if that replaces data under a mark or by a
     /// redirect.
     pub(super) rests: Option<Rests>,
@@ -167,7 +170,19 @@ impl ChecksumTask {
         self.reading = None;
         self.known_rests.clear();
         self.written_head = None;
+        self.listed = None;
         self.rests = None;
+    }
+
+    /// Whether its transfer overwrites [`listed`] data in place.
+    pub(super) const fn overwrites_listed_data(&self) -> bool {
+        self.listed.is_some()
+    }
+
+    /// Forgets a transfer whose checksums are stored. Returns whether it has replaced any.
+    pub(super) fn on_stored(&mut self) -> bool {
+        self.listed = None;
+        self.rests.take().is_some()
     }
 }
 

@@ -72,7 +72,7 @@ const SMALL_BYTES: u64 = 64 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MayRedirect {
     Never,
-    /// To leave a block that is listed as corrupt.
+    /// To save the steps that precede an overwrite of listed data.
     IfListed,
     /// For that, or to save the wait for a mark.
     IfListedOrUnmarked,

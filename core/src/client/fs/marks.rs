@@ -161,7 +161,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Records that the checksums of that transfer are stored, if it was one in place.
     pub(super) fn end_overwrite(&mut self) {
-        let has_checksums = self.task.checksums.rests.take().is_some();
+        let has_checksums = self.task.checksums.on_stored();
         if let Some(Overwrite { ino, period }) = self.task.overwrite.take() {
             self.fs.marks.end_writer(period);
             if has_checksums {
@@ -178,6 +178,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let mut room = value_buf();
         let stored = self.get(Key::mark(ino), &mut room)?.map(Mark::parse).transpose()?;
+        self.fs.marks.has_found_doubt |= stored.is_some();
         Ok(stored.map(Mark::abandoned))
     }
 

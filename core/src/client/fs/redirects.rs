@@ -9,8 +9,8 @@
 //! ```
 //!
 //! A few small overwrites of other data are redirected too. In place, they would have to wait until
-//! the file's first [mark](super::marks) is durable, or would leave a healed block on the list of
-//! bad data.
+//! the file's first [mark](super::marks) is durable, or, if they are listed as bad, until they have
+//! lost their checksum.
 //!
 //! # Invariants
 //!
@@ -112,21 +112,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
 
         if self.cx.has_marks
-            && let Mapping::Data(data) = extent.mapping
+            && matches!(extent.mapping, Mapping::Data(_))
             && let inode = self.file(ino)?
             && bytes.start < inode.size
         {
             let count = bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK;
-            let blocks = data.at.0 + skip..data.at.0 + skip + count;
             let overwritten = bytes.start..bytes.end.min(inode.size);
             let is_marked = self.mark((ino, &inode), &overwritten)?;
 
             let saves_wait = may_redirect == MayRedirect::IfListedOrUnmarked
                 && !is_marked
                 && self.fs.marks.may_redirect(ino);
-            let ends_entry =
-                may_redirect != MayRedirect::Never && self.was_listed_as_corrupt(&blocks);
-            if (saves_wait || ends_entry) && self.can_redirect_at_once(count) {
+            let saves_removal = may_redirect != MayRedirect::Never
+                && !self.task.checksums.overwrites_listed_data()
+                && self.was_listed_as_bad((ino, &inode), &overwritten)?;
+            if (saves_wait || saves_removal) && self.can_redirect_at_once(count) {
                 return self.redirect((ino, extent), bytes, usage);
             }
             if !is_marked {

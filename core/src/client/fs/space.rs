@@ -260,12 +260,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let inode = self.file(ino)?;
                 let bytes = from.0 * BLOCK..inode.size.min((reached.0 + 1) * BLOCK);
                 let mut rests = None;
+                let mut is_listed = false;
                 if self.cx.has_marks && patch.online != 0 && !bytes.is_empty() {
                     // Unwritten blocks are written again in place, and as new data.
                     let is_rewritten = change == Change::Unwrite;
                     mutant!(UnwriteUnmarked => let is_rewritten = false);
                     if is_rewritten {
                         self.await_mark((ino, &inode), &bytes)?;
+                        is_listed = self.was_listed_as_bad((ino, &inode), &bytes)?;
                     }
                     rests = self.rests((ino, &inode), &bytes)?;
                 }
@@ -276,6 +278,12 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.plan_patch(ino, &inode, new, &patch, true)?;
                 if let Some(rests) = rests {
                     self.put_rests((ino, &inode), &bytes, rests)?;
+                }
+
+                // No mark excuses listed data.
+                mutant!(ListedUnwriteNotPending => let is_listed = false);
+                if is_listed {
+                    self.fs.changes.make_pending(ino);
                 }
                 self.apply_planned(&patch)?;
             }

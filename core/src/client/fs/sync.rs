@@ -82,7 +82,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.put_written_checksums((ino, old), bytes, patch)?;
         self.apply_planned(patch)?;
         mutant!(DataSyncedWithoutSize => self.fs.needed_for_data = needed);
-        if is_in_place && is_in_feeds {
+
+        // No mark excuses the old checksum of listed data.
+        let is_listed = self.task.checksums.overwrites_listed_data();
+        mutant!(HealedUnitSyncedWithoutChecksum => let is_listed = false);
+        if is_in_place && is_in_feeds && !is_listed {
             self.fs.needed_for_data = needed;
         }
         Ok(())

@@ -22,8 +22,7 @@ use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
 use core::ops::Range;
 use core::time::Duration;
-use outrider_hal::Instant;
-use outrider_hal::IoError;
+use outrider_hal::{Instant, IoError};
 
 /// The time for which a request continues after a signal. Most signals are handled, by programs
 /// that do not expect EINTR from files; a killed process waits no longer than this.

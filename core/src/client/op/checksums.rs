@@ -27,6 +27,8 @@ pub const CHECKSUMS_EXCLUDED: u32 = 2;
 pub const CHECKSUMS_DIRECTORY: u32 = 4;
 /// In [`ChecksumRecord::flags`]: the file has [doubts](crate::format::marks), which `Add` settles.
 pub const CHECKSUMS_DOUBTED: u32 = 8;
+/// In [`ChecksumRecord::flags`]: the data that was passed has many single sums, which `Add` folds.
+pub const CHECKSUMS_UNFOLDED: u32 = 16;
 /// In [`PieceRecord::flags`]: other files may share its first extent.
 pub const PIECE_CLONED: u32 = 1;
 
@@ -45,8 +47,8 @@ crate::record! {
         added: U64,
         /// The bytes that one checksum covers; 0 if the inode has no unit.
         unit_bytes: U32,
-        /// [`CHECKSUMS_ON`], [`CHECKSUMS_EXCLUDED`], [`CHECKSUMS_DIRECTORY`] and
-        /// [`CHECKSUMS_DOUBTED`].
+        /// [`CHECKSUMS_ON`], [`CHECKSUMS_EXCLUDED`], [`CHECKSUMS_DIRECTORY`],
+        /// [`CHECKSUMS_DOUBTED`] and [`CHECKSUMS_UNFOLDED`].
         flags: U32,
         /// The offset of the unit that the first bit of `corrupt` stands for.
         corrupt_from: U64,

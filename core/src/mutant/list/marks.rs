@@ -49,8 +49,16 @@ macro_rules! with_mark_mutants {
             ClonedExtentExcused,
             /// A doubt stops excusing the blocks that are cloned while it lasts.
             CloneEndsSourceDoubt,
-            /// A block that is listed as corrupt is overwritten in place, and so stays listed.
-            HealedBlockStaysListed,
+            /// A sound unit that is listed as bad is overwritten in place under its checksum.
+            ListedUnitKeepsChecksum,
+            /// A corrupt unit loses its checksum before the write that is to heal it.
+            CorruptListedUnitUnprotected,
+            /// An fdatasync does not store the checksum of a listed unit that has been healed.
+            HealedUnitSyncedWithoutChecksum,
+            /// Listed blocks are written again before it is durable that they have been zeroed.
+            ListedUnwriteNotPending,
+            /// The device takes a guest's write from its buffer, and not from the summed copy.
+            GuestBufferSummed,
             /// A mismatch keeps its checksum for good, because the list may have had no room for
             /// it.
             SettledDespiteUnlistedData,

@@ -50,6 +50,8 @@ macro_rules! with_replica_mutants {
             ReplicaSkipsChecksums,
             /// An update does not read back the data without checksums.
             ReplicaSkipsReadBack,
+            /// An update does not read back the data whose checksums are in doubt.
+            ReplicaTrustsDoubtedChecksum,
             /// An update keeps its pending snapshot although the source has lost some of it.
             ReplicaKeepsBadPending,
             /// A replica follows a copy of its source that has another cluster key.

@@ -17,6 +17,7 @@ use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::marks::Mark;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
+use outrider_core::mutant;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -73,7 +74,10 @@ impl Batch {
     /// Those of them whose verification proves them right or wrong.
     pub(super) fn undoubted_blocks_from(&self, nth: usize) -> impl Iterator<Item = Extent> {
         let parts = self.parts[nth..].iter();
-        let undoubted = parts.filter(|part| !self.units[part.unit as usize].is_in_doubt);
+        let undoubted = parts.filter(|part| {
+            mutant!(ReplicaTrustsDoubtedChecksum => return true);
+            !self.units[part.unit as usize].is_in_doubt
+        });
         undoubted.map(|part| Extent::new(part.blkno, 1))
     }
 

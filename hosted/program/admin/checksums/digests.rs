@@ -91,6 +91,7 @@ impl Files {
     ) -> Result<()> {
         let Checksums { protected, unprotected, ref pieces, .. } = *shown;
         found.has_doubts |= shown.has_doubts;
+        found.is_unfolded |= shown.is_unfolded;
         if pieces.is_empty() && protected > 0 {
             // The mount has no digests.
             return self.verify_range(ino, bytes, found);

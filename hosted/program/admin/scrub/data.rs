@@ -139,7 +139,7 @@ pub(crate) fn scrub(
     let work = |ino, found: &mut Found| {
         files.scrub(ino, &known, found)?;
         let is_sound = found.is_sound() && listed.is_some_and(|it| !it.contains_key(&ino));
-        let idle_s = add_idle.filter(|_| (found.unprotected > 0 || found.has_doubts) && is_sound);
+        let idle_s = add_idle.filter(|_| found.needs_adding() && is_sound);
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
             None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
             Some(result) => result,

@@ -10,8 +10,8 @@
 //! failed: a guest may change a buffer in flight, which a device with digests refuses. The workers
 //! also do the redirected writes that copy from shared blocks.
 //!
-//! For the same reason, sums are computed in a copy. The ring takes such a transfer if it has one
-//! range, and then moves the data between that copy and the device.
+//! For the same reason, sums are computed in [a copy](super::part). The ring takes such a
+//! transfer if it has one range.
 //!
 //! # Invariants
 //!
@@ -25,13 +25,14 @@ use super::image::Image;
 use super::ledger::Entry;
 use super::mappings::has_faulted;
 use super::ownership::Ownership;
+use super::part::Part;
 use super::request::{Buffers, Command, DiskRequest, SECTOR, Status};
 use super::share::Share;
 use super::unsynced::Covered;
 use super::{Event, SERIAL_BYTES_MAX};
 use crate::fuse::Buffer;
 use crate::mount::inbox::Notice;
-use crate::platform::io_ring::{IoRing, RingTransfer};
+use crate::platform::io_ring::IoRing;
 use crate::sync::locked;
 use outrider_core::client::op::{
     BlockSums, Direction, FallocateMode, IO_BYTES_MAX, IoRange, Op, OpError, Place, Reply,
@@ -42,7 +43,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
-use vm_memory::{GuestMemoryMmap, VolatileSlice};
+use vm_memory::GuestMemoryMmap;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The pause before requests that lack space are tried again.
@@ -133,29 +134,6 @@ impl Running {
     fn buffers(&self, at: u64, len: usize) -> Buffers {
         let from = self.position(at);
         self.taken.request.data.within(from..from + len)
-    }
-}
-
-/// One range of a transfer.
-struct Part {
-    id: RequestId,
-    offset: u64,
-    len: usize,
-    buffers: Buffers,
-    memory: Arc<GuestMemoryMmap>,
-    /// What the device transfers in place of the guest's buffers.
-    copy: Option<Buffer>,
-}
-
-impl RingTransfer for Part {
-    fn offset(&self) -> u64 {
-        self.offset
-    }
-
-    fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
-        let of_guest = self.copy.is_none().then(|| self.buffers.slices(&self.memory));
-        let copy = self.copy.as_deref_mut().map(VolatileSlice::from);
-        of_guest.into_iter().flatten().chain(copy)
     }
 }
 
@@ -383,18 +361,12 @@ impl InFlight {
         // Even a failed write may have changed the blocks.
         if let Command::Write(_) = running.taken.request.command {
             let first = BlockNo(part.offset / BLOCK);
-            let bytes = block_bytes(part.offset, part.len);
+            let bytes = block_bytes(part.offset, part.bytes());
             image.requests.workers().device().cache.invalidate(first, bytes);
         }
 
-        if let Some((copy, transfer)) = part.copy.as_deref().zip(running.transfer.as_ref())
-            && is_complete
-        {
-            // The guest may not use these bytes before the client has verified them.
-            if transfer.direction == Direction::Read {
-                part.buffers.write(&part.memory, copy);
-            }
-            running.sums = transfer.sum(transfer.ranges[0].at, copy);
+        if let Some(transfer) = running.transfer.as_ref().filter(|_| is_complete) {
+            running.sums = part.finish(transfer);
         }
         end_transfer(image, part.id, running);
     }
@@ -435,17 +407,12 @@ impl InFlight {
             }
 
             let offset = device.ring_offset(first, block_bytes(at, len as usize))? + at % BLOCK;
-            let len = len as usize;
-            let mut copy = transfer.sums.map(|_| Buffer::new(len));
-            if let Some(copy) = copy.as_mut().filter(|_| transfer.direction == Direction::Write) {
-                buffers.read(&memory, copy);
-                // After a fault, the copy may not be the guest's data.
-                if has_faulted() {
-                    return None;
-                }
+            let part = Part::new(id, offset, buffers, Arc::clone(&memory), &transfer);
+            // After a fault, a copy may not be the guest's data.
+            if has_faulted() {
+                return None;
             }
 
-            let part = Part { id, offset, len, buffers, memory: Arc::clone(&memory), copy };
             match transfer.direction {
                 Direction::Read => ring.read(&device.file, part),
                 Direction::Write => ring.write(device.async_writer.get()?, part).ok()?,

@@ -38,7 +38,12 @@ pub struct Buffers(Vec<(GuestAddress, usize)>);
 
 impl Buffers {
     /// Appends a buffer, split where a region ends. Returns `None` if it leaves guest memory.
-    fn push(&mut self, memory: &GuestMemoryMmap, mut at: GuestAddress, mut len: u64) -> Option<()> {
+    pub(super) fn push(
+        &mut self,
+        memory: &GuestMemoryMmap,
+        mut at: GuestAddress,
+        mut len: u64,
+    ) -> Option<()> {
         while len > 0 {
             let part = len.min(memory.find_region(at)?.last_addr().0 - at.0 + 1);
             self.0.push((at, part as usize));

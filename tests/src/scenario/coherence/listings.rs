@@ -58,7 +58,7 @@ fn world(seed: u64) -> World {
     let mut hosts = Hosts::new(seed, BUSY, programs(seed, &files));
     hosts.behaviour.is_mount_slow = seed % 4 == 3;
     hosts.behaviour.opendir_keeps_pages = seed % 8 >= 4;
-    hosts.run_on(with_events(cluster.mounts(2).build(), &schedule))
+    hosts.run_on(with_events(cluster.mounts(2).build(), &schedule, false))
 }
 
 /// What starts the threads. The first host lists. In a third of the seeds it makes the changes.

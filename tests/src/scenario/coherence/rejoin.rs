@@ -82,7 +82,7 @@ fn world(seed: u64) -> World {
     let mut rng = Rng::new(seed).fork("rejoin");
     let next_outage = Time(0).plus(rng.span(3 * SECOND, 4 * SECOND));
     cluster.world.add_workload(Outages { machines, rng, outages: 0, next_outage });
-    hosts.run_on(with_events(cluster, &schedule))
+    hosts.run_on(with_events(cluster, &schedule, true))
 }
 
 /// A host's one file lock call.

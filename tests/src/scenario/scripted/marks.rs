@@ -22,8 +22,8 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::checksums::ChecksumAction::{Show, Verify};
-use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, ChecksumRecord};
-use outrider_core::client::op::{OpError, Reply, WriteAt};
+use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, CHECKSUMS_UNFOLDED, ChecksumRecord};
+use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::Key;
@@ -76,8 +76,16 @@ impl Pair {
 
     /// Overwrites these bytes on the device, but has the write fail. So they keep their old sums.
     fn fail_overwrite(&mut self, at: u64, len: u64) -> Result<(), Violation> {
+        let data = vec![0xa5; len as usize];
+        self.contents[0][at as usize..][..data.len()].copy_from_slice(&data);
+        self.fail_write(self.files[0], at, &data)
+    }
+
+    /// Has a guest's write change the device, and then fail.
+    pub(super) fn fail_write(&mut self, file: File, at: u64, data: &[u8]) -> Result<(), Violation> {
         self.set_write_fault(Some(WriteFault::FailsLate));
-        let id = self.begin_overwrite(at, len);
+        let op = write_op(file, WriteAt::Disk(at), data);
+        let id = begin_with(&mut self.stage.world, WRITER, op, data);
         self.require_failure(id)?;
         self.set_write_fault(None);
         Ok(())
@@ -208,6 +216,24 @@ fn singles() -> Result<(), Violation> {
         pair.settle()?;
     }
     Ok(())
+}
+
+/// `Add` folds an item once it has many single sums.
+pub const MANY_SINGLES: Script = Script { name: "many single sums are folded", run: many_singles };
+
+fn many_singles() -> Result<(), Violation> {
+    let mut pair = files(plan_of(SINGLES_SEED), Unit::Small, SIZE)?;
+    let first = Key::single_sum(pair.files[0].ino, 0);
+    pair.run(&[Write(0, 2 * LARGE)])?;
+
+    for (written, are_many) in [(0..15, false), (15..16, true)] {
+        written.into_iter().try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
+        let is_unfolded = pair.report(Show)?.flags & CHECKSUMS_UNFOLDED != 0;
+        pair.run_with_cuts(&[Checksums(ADD)])?;
+        let is_folded = !pair.is_stored(&first);
+        pair.stage.require("only many are folded", [is_unfolded, is_folded] == [are_many; 2])?;
+    }
+    pair.settle()
 }
 
 /// A block of a large unit is overwritten. From then on, its other blocks are independent.
@@ -437,12 +463,68 @@ fn cloned_extent() -> Result<(), Violation> {
 pub const HEALED: Script = Script { name: "a healed block is overwritten again", run: healed };
 
 fn healed() -> Result<(), Violation> {
-    let mut pair = files(plan(), Unit::Small, SIZE)?;
+    for unit in UNITS {
+        let mut pair = files(plan(), unit, SIZE)?;
+        pair.list_as_corrupt(&[0])?;
+        let blkno = pair.blkno(0)?;
+        pair.run(&[Write(0, LARGE), Commit, Write(10, LARGE), Zero(5, 2)])?;
+        pair.lacks(0, &[])?;
+        let is_in_place = pair.blkno(0)? == blkno;
+        pair.stage.require("large writes stay in place", is_in_place)?;
+
+        pair.fail_overwrite(0, LARGE)?;
+        pair.compare()?;
+        pair.settle()?;
+
+        pair.run_with_cuts(&[Write(0, LARGE), Write(0, BLOCK)])?;
+        let has_moved = pair.blkno(0)? != blkno;
+        pair.stage.require("a small write goes to a new block", has_moved)?;
+        pair.settle()?;
+    }
+    Ok(())
+}
+
+/// A listed block is healed and synced, and its writer dies.
+pub const HEALED_AND_SYNCED: Script =
+    Script { name: "a healed block outlasts a crash", run: healed_and_synced };
+
+fn healed_and_synced() -> Result<(), Violation> {
+    let mut pair = files(plan(), Unit::Large, SIZE)?;
     pair.list_as_corrupt(&[0])?;
-    pair.run(&[Write(0, LARGE), Commit, Write(0, BLOCK), Commit])?;
-    pair.fail_overwrite(0, BLOCK)?;
-    pair.compare()?;
-    pair.settle()
+    pair.run(&[Write(LARGE, LARGE), Write(0, LARGE)])?;
+    let File { ino, handle, .. } = pair.files[0];
+    call(&mut pair.stage.world, WRITER, Op::Fsync { ino, handle, data_only: true })?;
+
+    pair.stage.world.crash(WRITER);
+    pair.reads_elsewhere(0, 1)
+}
+
+/// Nothing can become durable. Listed data is not overwritten, although its region is marked.
+pub const LISTED_NO_SYNC: Script =
+    Script { name: "an overwrite of listed data cannot sync", run: listed_no_sync };
+
+fn listed_no_sync() -> Result<(), Violation> {
+    for is_zeroed in [false, true] {
+        let mut pair = without_journal(SIZE)?;
+        pair.list_as_corrupt(&[0])?;
+        pair.run(&[Write(BLOCK, LARGE), Commit])?;
+        stop_leaders(&mut pair);
+
+        let file = pair.files[0];
+        if is_zeroed {
+            pair.run(&[Zero(0, LARGE)])?;
+            waits(&mut pair.stage, WRITER, &write_op(file, WriteAt::Disk(0), b"x"))?;
+            continue;
+        }
+
+        let write = pair.begin_overwrite(0, LARGE);
+        pair.stage.wait(MILLI * 200)?;
+        pair.stage.world.with(WRITER, |at: &mut Platform, now| at.interrupt(now, write));
+        let ended = outcome(&mut pair.stage.world, WRITER, write, SECOND * 2)?;
+        pair.stage.require("the write waits", matches!(ended, Some(Err(OpError::Interrupted))))?;
+        pair.stage.answers(WRITER, &read_op(file, blocks(0, 1)), Err(OpError::Io))?;
+    }
+    Ok(())
 }
 
 /// One write replaces a corrupt large unit that has a cloned block, others, and a hole.
@@ -461,14 +543,24 @@ fn healed_in_pieces() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A file had more bad ranges than the list holds. It is restored, and then gets a doubt.
+/// A file has more bad ranges than the list holds. It gets a doubt before that, or after it has
+/// been restored.
 pub const UNLISTED: Script = Script { name: "a doubt meets unlisted bad data", run: unlisted };
 
 fn unlisted() -> Result<(), Violation> {
+    const CORRUPT: [u64; 6] = [0, 2, 4, 6, 8, 10];
+
     let mut pair = files(plan(), Unit::Small, SIZE)?;
-    pair.list_as_corrupt(&[0, 2, 4, 6, 8, 10])?;
-    pair.run(&[Write(0, 2 * LARGE), Commit])?;
+    pair.list_as_corrupt(&CORRUPT)?;
+    pair.run(&[Write(0, LARGE), Commit])?;
+    pair.fail_overwrite(LARGE, LARGE)?;
+    pair.compare()?;
+    pair.settle()?;
+
+    let mut pair = files(plan(), Unit::Small, SIZE)?;
     pair.fail_overwrite(LARGE, BLOCK)?;
+    pair.list_as_corrupt(&CORRUPT)?;
+    pair.run(&[Write(0, LARGE)])?;
     pair.stage.answers(WRITER, &checksum_op(pair.files[0].ino, ADD), Err(OpError::Busy))?;
 
     // The operator accepts the entries.

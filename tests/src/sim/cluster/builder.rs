@@ -9,8 +9,7 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::rng::Rng;
 use crate::sim::world::World;
-use outrider_core::format::features::INCOMPAT_DEFAULT;
-use outrider_core::format::features::INCOMPAT_OVERWRITE_CHECKSUMS;
+use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_OVERWRITE_CHECKSUMS};
 use outrider_core::format::layout::BLOCKS_MIN;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::ServerLimits;
@@ -68,8 +67,8 @@ impl<'c> Builder<'c> {
         Builder { blocks, ..self }
     }
 
-    /// Makes the new volume so small that an overwrite waits for its mark, and stays in
-    /// place. That needs the reserves of the feature `redundancy`.
+    /// Makes the new volume so small that an overwrite waits for its mark, and stays in place. That
+    /// needs the reserves of the feature `redundancy`.
     pub fn in_place(self) -> Self {
         self.blocks(BLOCKS_MIN)
     }

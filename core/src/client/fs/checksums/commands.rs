@@ -10,10 +10,10 @@ use super::pieces::Piece;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::offline::named;
 use crate::client::fs::pools::admission::Effect;
-use crate::client::fs::{OpAttempt, Stop};
+use crate::client::fs::{OpAttempt, Stop, Wait};
 use crate::client::op::checksums::{
-    CHECKSUMS_DIRECTORY, CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction,
-    ChecksumOp, ChecksumRecord, PIECE_CLONED, PieceRecord,
+    CHECKSUMS_DIRECTORY, CHECKSUMS_DOUBTED, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, CHECKSUMS_UNFOLDED,
+    ChecksumAction, ChecksumOp, ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
 use crate::client::op::{OpError, Place, Reply};
 use crate::crc32c;
@@ -31,6 +31,8 @@ use zerocopy::{FromZeros, IntoBytes};
 pub(super) const PIECES_MAX: u32 = 256;
 /// A piece that gets checksums counts as this many. Eight such pieces share one sync.
 pub(super) const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
+/// A fold counts as this many.
+const FOLD_WEIGHT: u32 = PIECES_MAX / 32;
 /// A piece gets no checksums if this many reads of it have each differed from the one before.
 const READS_MAX: u8 = 4;
 
@@ -84,7 +86,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         let has_doubts = is_file && self.doubts(ino)?.is_some();
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
-        let flags = flag(inode.checksums.is_on, CHECKSUMS_ON)
+        let flags = self.checksum_record().flags.get()
+            | flag(inode.checksums.is_on, CHECKSUMS_ON)
             | flag(inode.checksums.is_excluded, CHECKSUMS_EXCLUDED)
             | flag(!is_file, CHECKSUMS_DIRECTORY)
             | flag(has_doubts, CHECKSUMS_DOUBTED);
@@ -239,6 +242,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         inode: &mut Inode,
         piece: &Piece,
     ) -> Result<u32, Stop> {
+        if let Some((index, item)) = self.item_to_fold(op.ino, piece)? {
+            if op.writes() {
+                let folded = self.fold(op.ino, index, item);
+                if matches!(folded, Err(Stop::Wait(Wait::Again))) {
+                    self.task.checksums.pieces += FOLD_WEIGHT;
+                }
+                folded?;
+            }
+            self.checksum_record().flags |= CHECKSUMS_UNFOLDED;
+        }
+
         let (added, weight) = if op.action == ChecksumAction::Verify && piece.protected > 0 {
             let corrupt = self.verify_piece((op.ino, inode), piece)?;
             let record = self.checksum_record();

@@ -34,7 +34,8 @@ impl Loaded {
     }
 }
 
-fn indices(units: &Range<u64>) -> Range<u64> {
+/// The items of these units.
+pub(super) fn indices(units: &Range<u64>) -> Range<u64> {
     units.start / ITEM_UNITS..units.end.div_ceil(ITEM_UNITS)
 }
 
@@ -45,7 +46,7 @@ pub(super) fn overlap(one: &Range<u64>, other: Range<u64>) -> Range<u64> {
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// An item without its single sums.
-    fn checksum_item(&mut self, ino: Ino, index: u64) -> Result<ChecksumItem, Stop> {
+    pub(super) fn checksum_item(&mut self, ino: Ino, index: u64) -> Result<ChecksumItem, Stop> {
         let mut room = value_buf();
         let value = self.get(Key::checksums(ino, index), &mut room)?;
         Ok(value.map_or(Ok(ChecksumItem::EMPTY), ChecksumItem::parse)?)

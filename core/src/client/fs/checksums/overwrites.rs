@@ -148,8 +148,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         request: &Range<u64>,
     ) -> Result<(), Stop> {
         self.note_edge_sums(file, bytes)?;
-        let purpose = Purpose::Overwrite(request.clone());
-        self.task.checksums.rests = self.rests_for(&purpose, file, bytes)?;
+        let listed = self.task.checksums.listed.as_ref().filter(|listed| listed.bytes == *bytes);
+        let rests = match listed.map(|listed| listed.rests) {
+            Some(rests) => Some(rests),
+            None => self.rests_for(&Purpose::Overwrite(request.clone()), file, bytes)?,
+        };
+
+        if let Some(rests) = rests.filter(|_| !self.fs.redirects.contains(self.cx.op)) {
+            self.prepare_if_listed(file, bytes, rests)?;
+        }
+        self.task.checksums.rests = rests;
         Ok(())
     }
 

@@ -114,7 +114,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The first piece among these units that begins with a stored checksum, which it may lose.
-    fn next_piece(
+    pub(super) fn next_piece(
         &mut self,
         (ino, inode): (Ino, &Inode),
         unit: Unit,

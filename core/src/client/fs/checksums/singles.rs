@@ -2,14 +2,16 @@
 //!
 //! An item has the checksums of 128 units. To store one of them, a random write would have to read
 //! the item and write all of it. So it stores a *single sum*, which overrides the item, and needs
-//! no read. Single sums take at most 0.85 % of the data that they cover.
+//! no read. Single sums take at most 0.85 % of the data that they cover, which is eight times as
+//! much as their items. So `Add`, which a scrub runs, folds the items that have many.
 //!
 //! # Invariants
 //!
 //! * An item with single sums is *folded* before any other edit. So no other code meets them.
 
+use super::items::indices;
+use super::pieces::Piece;
 use crate::client::fs::data::BLOCK;
-use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
 use crate::client::fs::{OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
@@ -24,6 +26,8 @@ use core::ops::Range;
 const BLOCKS_MAX: usize = 4;
 /// One transaction has room for all items of a smaller file, so its writes share their rewrites.
 const FILE_BYTES_MIN: u64 = 512 << 20;
+/// From this number on, the single sums of an item take more space than it does.
+const MANY: usize = 16;
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// Adds single sums for a write with these sums of its blocks, if it suits them. Returns
@@ -75,6 +79,28 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
+    /// The index and the value of the first item of a piece that has many single sums. Split sums
+    /// do not count, because they save reads.
+    pub(super) fn item_to_fold(
+        &mut self,
+        ino: Ino,
+        piece: &Piece,
+    ) -> Result<Option<(u64, ChecksumItem)>, Stop> {
+        if piece.unit != Unit::Small || piece.protected == 0 {
+            return Ok(None);
+        }
+        for index in indices(&piece.unit.touched(&piece.bytes)) {
+            let mut item = self.checksum_item(ino, index)?;
+            let mut count = 0;
+            let units = index * ITEM_UNITS..(index + 1) * ITEM_UNITS;
+            self.merge_single_sums(ino, units, &mut item, |_, _| count += 1)?;
+            if count >= MANY {
+                return Ok(Some((index, item)));
+            }
+        }
+        Ok(None)
+    }
+
     /// Folds an item that has single sums. That replaces the collected edits, and ends the attempt.
     pub(super) fn fold(
         &mut self,
@@ -95,11 +121,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
 
-        // No checksum changes, so an fdatasync need not wait for it.
-        let needed_for_data = self.fs.needed_for_data;
         self.fs.changes.put(Key::checksums(ino, index), item.emit());
-        self.apply_invisible(Effect::Frees)?;
-        self.fs.needed_for_data = needed_for_data;
+        self.apply_bookkeeping()?;
         Err(Wait::Again.into())
     }
 }

@@ -13,7 +13,6 @@
 use super::items::overlap;
 use super::overwrites::Rests;
 use crate::client::fs::data::BLOCK;
-use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
@@ -77,13 +76,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
 
-        // No checksum changes, so an fdatasync need not wait for it.
-        let needed_for_data = self.fs.needed_for_data;
         self.fs.changes.clear();
         self.fs.changes.put(Key::single_sum(ino, number), split.emit());
-        self.apply_invisible(Effect::Frees)?;
-        self.fs.needed_for_data = needed_for_data;
-        Ok(())
+        self.apply_bookkeeping()
     }
 
     /// Adds split sums for an overwrite with these sums of its blocks, if all of its units have

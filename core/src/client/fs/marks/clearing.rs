@@ -163,14 +163,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(Wait::Blocks.into());
         }
 
-        // An fdatasync need not wait for it.
-        let needed_for_data = self.fs.needed_for_data;
         let mut attempts = 1;
         loop {
             self.cx.items.recall(&key_bytes(&Key::mark(ino)), &old.emit());
             match self.store_reduced_mark(ino, new) {
                 Err(Stop::Wait(Wait::Fill { .. })) if attempts < ATTEMPTS_MAX => attempts += 1,
-                result => return result.map(|()| self.fs.needed_for_data = needed_for_data),
+                result => return result,
             }
         }
     }
@@ -182,6 +180,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         if mark.is_empty() && self.task.held.contains(&lock_of_entry(ino)) {
             self.fs.changes.delete_blind(Key::marked(ino));
         }
-        self.apply_invisible(Effect::Frees)
+        self.apply_bookkeeping()
     }
 }

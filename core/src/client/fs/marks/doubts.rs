@@ -44,17 +44,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         unit: &Range<u64>,
     ) -> Result<bool, Stop> {
         let Some(mark) = self.doubts(ino)? else { return Ok(false) };
-        let mut is_excused = false;
+        let mut is_in_doubt = false;
         let mut at = unit.start / BLOCK;
         let end = unit.end.div_ceil(BLOCK);
         while at < end {
             let (mapping, len) = self.run_at(ino, at, end - at)?;
             if let Some(Mapping::Data(data)) = mapping {
-                is_excused |= mark.excuses(at * BLOCK, data);
+                is_in_doubt |= mark.excuses(at * BLOCK, data);
             }
             at += len;
         }
-        Ok(is_excused)
+        Ok(is_in_doubt)
     }
 
     /// Ends the doubts of a file below this offset, together with the edits that are collected.

@@ -9,7 +9,6 @@
 //! * No write and no revoke waits for an entry.
 
 use crate::client::fs::locking::{Wanted, want};
-use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::task::Purpose;
 use crate::client::fs::{Fs, OpAttempt, Stop, Task};
 use crate::format::Ino;
@@ -89,14 +88,12 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn edit_index(&mut self, ino: Ino, exists: bool) -> Result<(), Stop> {
         self.lock_entry(ino)?;
 
-        let needed_for_data = self.fs.needed_for_data;
         self.fs.changes.clear();
         match exists {
             true => self.fs.changes.create_blind(Key::marked(ino)),
             false => self.fs.changes.delete_blind(Key::marked(ino)),
         }
-        self.apply_invisible(Effect::Frees)?;
-        self.fs.needed_for_data = needed_for_data;
+        self.apply_bookkeeping()?;
 
         // The next holder of the file's lock may change the entry again.
         self.cx.locks.keep_until_durable(&self.cx.locks.lock_of(ino), self.cx.seq);

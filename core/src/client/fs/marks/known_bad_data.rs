@@ -3,14 +3,14 @@
 //! The mount that has left a doubt may have found corruption in it before. Only the list remembers
 //! that. The platform reads it when a task meets a mismatch in a doubt, which is rare.
 //!
-//! An entry outlasts the overwrite that heals its block. A further overwrite and a crash would then
-//! make sound data fail. So a mount that has marks also reads the list once in each period, and
-//! redirects small writes of listed blocks, which ends their entries.
+//! Overwrites of listed data therefore cannot rely on their mark, and take
+//! [other steps](crate::client::fs::checksums). For those, a mount that has marks also reads the
+//! list once in each period. No write waits for that reading.
 //!
 //! # Invariants
 //!
-//! * A task uses only a reading that has begun after it first asked for one, and after the leader
-//!   has taken this mount's last report.
+//! * An excuse rests only on a reading that has begun after its task first asked for one, and after
+//!   the leader has taken this mount's last report.
 //! * If the list cannot be read, the task fails. It neither excuses nor reports the mismatch.
 
 use crate::client::fs::data::BLOCK;
@@ -18,7 +18,7 @@ use crate::client::fs::{OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
 use crate::format::Ino;
 use crate::format::bad_data::{BadRange, BadRanges, Fault};
-use crate::mutant;
+use crate::format::item::Inode;
 use core::ops::Range;
 
 /// The last reading of the list. Readings are numbered from 1.
@@ -67,7 +67,20 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// ranges.
     pub(super) fn is_listed_as_bad(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<bool, Stop> {
         self.await_bad_data_list()?;
+        self.is_among_known_bad_ranges(ino, bytes)
+    }
 
+    /// Whether that was so at the last reading, for any unit with some of these bytes.
+    pub(in crate::client::fs) fn was_listed_as_bad(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
+        self.is_among_known_bad_ranges(ino, &unit.span(unit.touched(bytes)))
+    }
+
+    fn is_among_known_bad_ranges(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<bool, Stop> {
         let blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
         let mut index = 0;
         while let Some(entry) = self.known_bad_range(index) {
@@ -91,14 +104,6 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Whether a file has more bad data than the list has room for. The task has read the list.
     pub(in crate::client::fs) fn has_unlisted_bad_data(&self, ino: Ino) -> bool {
         self.known_bad_ranges().any(|entry| entry.fault == Fault::More && entry.ino == ino)
-    }
-
-    /// Whether any of these blocks of the device was listed as corrupt at the last reading.
-    pub(in crate::client::fs) fn was_listed_as_corrupt(&self, blocks: &Range<u64>) -> bool {
-        mutant!(HealedBlockStaysListed => return false);
-        self.known_bad_ranges().filter(|entry| entry.fault == Fault::Corrupt).any(|entry| {
-            entry.blkno.0 < blocks.end && blocks.start < entry.blkno.0 + u64::from(entry.blocks)
-        })
     }
 
     fn await_bad_data_list(&mut self) -> Result<(), Stop> {

@@ -161,6 +161,8 @@ pub(in crate::client) struct Marks<'m> {
     /// The count of edits up to which checksums of overwrites lack the cover of their marks.
     exposed_edits: u64,
     remembered: Deque<Remembered, REMEMBERED_MAX>,
+    /// The mount has met a mark that has outlived its writer.
+    pub(in crate::client) has_found_doubt: bool,
     /// Open files that have an entry in the index, and no mark of this mount.
     pub(super) scanned: Deque<Ino, SCANNED_MAX>,
 }
@@ -181,6 +183,7 @@ impl<'m> Marks<'m> {
             has_unindexed: false,
             exposed_edits: 0,
             remembered: Deque::new(),
+            has_found_doubt: false,
             scanned: Deque::new(),
         })
     }

@@ -13,6 +13,8 @@ const LOSSES: [&str; 5] =
     ["data was lost", "were lost", "may be lost", "syncs are lost", "after a lost write"];
 /// The message of an eviction has a number after this.
 const INODES_LOST: &str = "may have lost unsynced changes: ";
+/// No event corrupts file data, so this is a false alarm, even on a host that may get errors.
+const MISMATCH: &str = "checksum mismatch in inode";
 /// The start of an error in a log that stands for the journal.
 const ERROR_PRIORITY: &str = "<3>";
 /// The start of a line of any level in another log.
@@ -85,10 +87,14 @@ impl NodeLog {
     }
 
     /// The errors since the last call. Fails if a line has no priority, because it could be one.
+    /// Fails too if a read has met a mismatch.
     pub(super) fn poll_errors(&mut self) -> Result<Vec<String>, String> {
         let text = self.read_lines().map_err(|error| format!("{:?}: {error}", self.path))?;
         if let Some(line) = text.lines().find(|line| line.starts_with(NO_PRIORITY)) {
             return Err(format!("host {} has logged without a priority: {line}", self.host));
+        }
+        if let Some(line) = text.lines().find(|line| line.contains(MISMATCH)) {
+            return Err(format!("host {} has refused file data: {line}", self.host));
         }
 
         let errors = text.lines().filter_map(|line| line.strip_prefix(ERROR_PRIORITY));
@@ -142,5 +148,6 @@ mod tests {
         assert_eq!(append("<4>a warning\n<3>one\n<3>tw").unwrap(), ["one"]);
         assert_eq!(append("o\n").unwrap(), ["two"]);
         assert!(append("outrider: of any level\n").is_err());
+        assert!(append("<4>checksum mismatch in inode 5 at offset 0\n").is_err());
     }
 }

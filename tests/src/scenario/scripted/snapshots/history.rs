@@ -91,23 +91,33 @@ impl History {
     /// Creates a clone of the file at `path`, which may be in a snapshot.
     pub fn clone_file(&mut self, path: &str, name: &str) -> Result<Ino, Violation> {
         let ino = walk(&mut self.pair.stage, WRITER, path)?;
+        let source = self.open(ino, OpenAccess::Read)?;
         let world = &mut self.pair.stage.world;
-        let open = Op::Open { ino, how: OpenHow::new(OpenAccess::Read) };
-        let Reply::Opened(handle) = call(world, WRITER, open)?.reply else { panic!("no handle") };
-        let (source, file) =
-            (File { host: WRITER, ino, handle }, create_named(world, WRITER, name)?);
+        let file = create_named(world, WRITER, name)?;
         call(world, WRITER, clone_op(source, file, CloneMode::Whole))?;
         self.close(source).and_then(|_| self.close(file))
     }
 
     /// Overwrites the last of a file's blocks, of which it has this many.
     pub fn overwrite_end(&mut self, ino: Ino, blocks: u64) -> Result<(), Violation> {
-        let world = &mut self.pair.stage.world;
-        let open = Op::Open { ino, how: OpenHow::new(OpenAccess::Write) };
-        let Reply::Opened(handle) = call(world, WRITER, open)?.reply else { panic!("no handle") };
-        let file = File { host: WRITER, ino, handle };
-        write(world, file, (blocks - 1) * BLOCK, &[7; BLOCK as usize])?;
+        let file = self.open(ino, OpenAccess::Write)?;
+        write(&mut self.pair.stage.world, file, (blocks - 1) * BLOCK, &[7; BLOCK as usize])?;
         self.close(file).map(drop)
+    }
+
+    /// Has an overwrite of a file's first block fail after it has changed the device. That leaves a
+    /// doubt.
+    pub fn fail_overwrite(&mut self, ino: Ino) -> Result<(), Violation> {
+        let file = self.open(ino, OpenAccess::Write)?;
+        self.pair.fail_write(file, 0, &[7; BLOCK as usize])?;
+        self.close(file).map(drop)
+    }
+
+    fn open(&mut self, ino: Ino, access: OpenAccess) -> Result<File, Violation> {
+        let open = Op::Open { ino, how: OpenHow::new(access) };
+        let reply = call(&mut self.pair.stage.world, WRITER, open)?.reply;
+        let Reply::Opened(handle) = reply else { panic!("no handle") };
+        Ok(File { host: WRITER, ino, handle })
     }
 
     /// Adds checksums to a file, from what the device has.

@@ -261,9 +261,13 @@ pub(super) fn lost_write_is_noticed() -> Outcome {
     let (mut history, mut site) = Site::synced(0);
     let [checked, unchecked] =
         [("a", 1), ("b", 2)].map(|(name, writes)| history.put(name, 4, writes).unwrap());
+    let doubted = history.put("c", 4, 1).unwrap();
+    history.fail_overwrite(doubted).unwrap();
     site.publish(&mut history);
+
     let node = site.source.spare[0].manifest.node.blkno().0;
-    for blkno in [block_of(&site, unchecked), block_of(&site, checked), node + 1] {
+    let blocks = [unchecked, checked, doubted].map(|ino| block_of(&site, ino));
+    for blkno in blocks.into_iter().chain([node + 1]) {
         let mut site = site.clone();
         let result = site.with_disk(|site, disk| {
             disk.sectors.insert(blkno, Sector::DropsWrites);

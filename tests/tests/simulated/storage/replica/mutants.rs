@@ -8,7 +8,7 @@ type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 39] = [
+    let detectors: [(Mutant, Detector); 40] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -21,6 +21,7 @@ fn replica_mutants_are_caught() {
         (Mutant::ReplicaDeletesBaseEarly, power_cuts::update_survives_power_cuts),
         (Mutant::ReplicaSkipsChecksums, bad_data::new_bad_data_fails_until_it_is_gone),
         (Mutant::ReplicaSkipsReadBack, bad_data::lost_write_is_noticed),
+        (Mutant::ReplicaTrustsDoubtedChecksum, bad_data::lost_write_is_noticed),
         (Mutant::ReplicaKeepsBadPending, bad_data::new_bad_data_fails_until_it_is_gone),
         (Mutant::ReplicaTrustsAnyKey, updates::copy_of_the_source_needs_a_rebase),
         (Mutant::ReplicaOverwritesRemains, bad_data::new_start_spares_the_good_copy),
