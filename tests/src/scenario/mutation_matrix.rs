@@ -136,6 +136,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         ListedUnitKeepsChecksum => Script(marks::HEALED),
         CorruptListedUnitUnprotected | ListedUnwriteNotPending => Script(marks::LISTED_NO_SYNC),
         HealedUnitSyncedWithoutChecksum => Script(marks::HEALED_AND_SYNCED),
+        OverwriteBeforeListIsRead | FailedReadingForgetsList => Script(marks::LIST_UNREAD),
+        CloneExcusesListedData => Script(marks::LISTED_CLONED),
         GuestBufferSummed => Hosted("summed_guest_buffer_is_caught"),
         SettledDespiteUnlistedData => Script(marks::UNLISTED),
         OldExtentExcused => Script(marks::OLD_EXTENT),

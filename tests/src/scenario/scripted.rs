@@ -209,6 +209,8 @@ pub const ALL: &[Script] = &[
     marks::HEALED_AND_SYNCED,
     marks::LISTED_NO_SYNC,
     marks::MANY_SINGLES,
+    marks::LIST_UNREAD,
+    marks::LISTED_CLONED,
     marks::HEALED_IN_PIECES,
     marks::UNLISTED,
     marks::SPLITS,

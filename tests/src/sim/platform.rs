@@ -140,8 +140,10 @@ pub struct Platform {
     pub has_lost_overwrite: bool,
     /// The checksum mismatches that its mounts have logged, and that no bad read explains.
     pub mismatches: u32,
-    /// What a reading of the list of bad data returns.
-    pub bad_data_list: BadRanges,
+    /// What a reading of the list of bad data returns. `None` if it fails.
+    pub bad_data_list: Option<BadRanges>,
+    /// No such reading begins.
+    pub delays_bad_data_list: bool,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
     /// The limits of its buffers and queues.
@@ -216,7 +218,8 @@ impl Platform {
             retry_limit: RETRY_LIMIT,
             has_lost_overwrite: false,
             mismatches: 0,
-            bad_data_list: BadRanges::default(),
+            bad_data_list: Some(BadRanges::default()),
+            delays_bad_data_list: false,
             blocked: VecDeque::new(),
             resources: Resources::AMPLE,
             shortages: 0,
@@ -500,8 +503,10 @@ impl Platform {
         if let Some(mismatch) = self.mount.poll_mismatch() {
             self.mismatches += u32::from(!self.is_explained(&mismatch));
         }
-        if let Some(number) = self.mount.poll_bad_data_reading() {
-            self.mount.handle_bad_data_list(number, Some(&self.bad_data_list));
+        if !self.delays_bad_data_list
+            && let Some(number) = self.mount.poll_bad_data_reading()
+        {
+            self.mount.handle_bad_data_list(number, self.bad_data_list.as_ref());
             any = true;
         }
         self.has_stale_pages |= self.mount.poll_stale_pages();

@@ -121,6 +121,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !direction.reads() {
             self.fs.unchanged.begin_write(self.task, ino);
             self.add_old_sums(&mut transfer);
+            transfer.heals = self.task.checksums.overwrites_listed_data();
         }
         self.task.transfer = Some(transfer);
         Stop::Transfer

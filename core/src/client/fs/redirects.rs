@@ -123,7 +123,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             let saves_wait = may_redirect == MayRedirect::IfListedOrUnmarked
                 && !is_marked
                 && self.fs.marks.may_redirect(ino);
-            let saves_removal = may_redirect != MayRedirect::Never
+            let saves_removal = !saves_wait
+                && may_redirect != MayRedirect::Never
                 && !self.task.checksums.overwrites_listed_data()
                 && self.was_listed_as_bad((ino, &inode), &overwritten)?;
             if (saves_wait || saves_removal) && self.can_redirect_at_once(count) {

@@ -58,7 +58,7 @@ impl BadDataReports {
             // An extent that lies outside the volume is a fault of the metadata.
             (Some(range), Ok(()) | Err(ErrorCode::Invalid)) => {
                 fs.bad_data.remove(&range);
-                fs.known_bad_data.on_reported();
+                fs.known_bad_data.on_reported(range);
             }
             (None, _) | (_, Err(_)) => self.not_before = now.plus(RETRY_DELAY),
         }

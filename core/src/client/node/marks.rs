@@ -40,11 +40,15 @@ impl MarkPeriods {
             self.ends_at = None;
             return Next::Idle;
         }
+        let has_rested = self.ends_at.is_none();
         if self.ends_at.take_if(|at| *at <= now).is_some() {
             engine.fs.marks.end_period();
         }
         if self.ends_at.is_none() && self.read_list_at.is_none_or(|at| at <= now) {
-            engine.fs.known_bad_data.refresh();
+            match has_rested {
+                true => engine.fs.known_bad_data.expire(),
+                false => engine.fs.known_bad_data.refresh(),
+            }
             self.read_list_at = Some(now.plus(engine.config.timing.mark_period));
         }
 

@@ -49,6 +49,8 @@ pub struct Transfer {
     /// For a write or a zeroing: what is known of the blocks that it changes in part. The platform
     /// merges only old contents that it [accepts](Self::accepts_old).
     pub old_sums: Vec<OldSum, 2, u8>,
+    /// It overwrites listed bad data, which may fail after a crash unless a sync has followed.
+    pub heals: bool,
     /// The platform sets this once it may have written a part of it.
     pub may_have_begun: bool,
 }
@@ -97,6 +99,7 @@ impl Transfer {
             singled_out: None,
             copy: None,
             old_sums: Vec::new(),
+            heals: false,
             may_have_begun: false,
         }
     }

@@ -57,6 +57,12 @@ macro_rules! with_mark_mutants {
             HealedUnitSyncedWithoutChecksum,
             /// Listed blocks are written again before it is durable that they have been zeroed.
             ListedUnwriteNotPending,
+            /// An overwrite does not wait until a mount that has rested knows the list of bad data.
+            OverwriteBeforeListIsRead,
+            /// A mount that cannot read that list forgets its entries.
+            FailedReadingForgetsList,
+            /// A clone gets a doubt for listed data, which it then excuses.
+            CloneExcusesListedData,
             /// The device takes a guest's write from its buffer, and not from the summed copy.
             GuestBufferSummed,
             /// A mismatch keeps its checksum for good, because the list may have had no room for

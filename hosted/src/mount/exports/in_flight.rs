@@ -374,7 +374,7 @@ impl InFlight {
     /// Puts a transfer's ranges into the ring. If one cannot go there, the I/O workers do them all.
     fn begin_transfer(&mut self, image: &Image, id: RequestId, transfer: Transfer) {
         let running = self.running.get_mut(&id).expect("the request is running");
-        running.changes_map |= transfer.is_initializing();
+        running.changes_map |= transfer.is_initializing() || transfer.heals;
 
         let workers = image.requests.workers();
         let memory = Arc::clone(&running.taken.memory);

@@ -1,7 +1,8 @@
 //! The changes of an image's block map that are not durable.
 //!
 //! A write is on the device before it is acknowledged. So a crash of the process loses only what
-//! also needs a change of the map: first writes to blocks, discards and zeroing.
+//! also needs a change of the map: first writes to blocks, discards and zeroing. An overwrite of
+//! listed bad data counts as one, because it needs its new checksum.
 
 use outrider_hal::Instant;
 use std::time::Duration;

@@ -23,6 +23,7 @@ use crate::sim::trace::HostId;
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::checksums::ChecksumAction::{Show, Verify};
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, CHECKSUMS_UNFOLDED, ChecksumRecord};
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::checksums::Unit;
@@ -99,7 +100,9 @@ impl Pair {
     /// Has both mounts find this list of bad data.
     fn show_list(&mut self, list: &BadRanges) {
         for host in [WRITER, OTHER] {
-            self.stage.world.with(host, |at: &mut Platform, _| at.bad_data_list = list.clone());
+            self.stage
+                .world
+                .with(host, |at: &mut Platform, _| at.bad_data_list = Some(list.clone()));
         }
     }
 
@@ -482,6 +485,53 @@ fn healed() -> Result<(), Violation> {
         pair.settle()?;
     }
     Ok(())
+}
+
+/// Another host has listed a block. The writer's reading of the list is slow, and later ones fail.
+pub const LIST_UNREAD: Script = Script { name: "the list of bad data is late", run: list_unread };
+
+fn list_unread() -> Result<(), Violation> {
+    let mut pair = files(plan(), Unit::Small, SIZE)?;
+    pair.list_as_corrupt(&[0])?;
+    let set_reading = |pair: &mut Pair, is_delayed: bool, list: Option<BadRanges>| {
+        pair.stage.world.with(WRITER, |at: &mut Platform, _| {
+            (at.delays_bad_data_list, at.bad_data_list) = (is_delayed, list);
+        });
+    };
+    let list = admin_state(&pair.stage).ranges;
+
+    set_reading(&mut pair, true, None);
+    let write = pair.begin_overwrite(0, LARGE);
+    let ended = outcome(&mut pair.stage.world, WRITER, write, SECOND)?;
+    pair.stage.require("the write waits for the list", ended.is_none())?;
+    set_reading(&mut pair, false, Some(list));
+    end(&mut pair.stage.world, WRITER, write)?;
+
+    set_reading(&mut pair, false, None);
+    for _ in 0..4 {
+        pair.run(&[Write(0, LARGE), Commit])?;
+    }
+    pair.fail_overwrite(0, LARGE)?;
+    pair.reads_elsewhere(0, 1)
+}
+
+/// A listed block in a doubt is cloned to another offset, where no entry would cover it.
+pub const LISTED_CLONED: Script =
+    Script { name: "a listed block in a doubt is cloned", run: listed_cloned };
+
+fn listed_cloned() -> Result<(), Violation> {
+    let mut pair = files(plan(), Unit::Small, SIZE)?;
+    pair.list_as_corrupt(&[0])?;
+    pair.fail_overwrite(BLOCK, BLOCK)?;
+
+    let [File { ino: source, .. }, File { ino, handle, .. }] = pair.files;
+    let clone =
+        CloneOp { source, from: 0, ino, handle, to: LARGE, len: BLOCK, mode: CloneMode::Step };
+    pair.stage.answers(WRITER, &Op::Clone(clone), Err(OpError::Io))?;
+
+    // Its sound neighbour can be cloned.
+    pair.run(&[Swap, Share(BLOCK, BLOCK, LARGE)])?;
+    pair.reads_elsewhere(LARGE / BLOCK, 1)
 }
 
 /// A listed block is healed and synced, and its writer dies.

@@ -129,6 +129,7 @@ impl Core {
             sums: None,
             copy: None,
             singled_out: None,
+            heals: false,
             may_have_begun: false,
             old_sums: Default::default(),
         })

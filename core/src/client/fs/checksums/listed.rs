@@ -7,7 +7,7 @@
 //! | the unit | before the write | after it |
 //! |---|---|---|
 //! | matches | it durably loses its checksum | it gets the new one |
-//! | does not | it keeps its checksum, and so stays unreadable | an fdatasync stores the new one |
+//! | does not, or is unreadable | it keeps its checksum, and so stays unreadable | an fdatasync stores the new one |
 //!
 //! That costs a read and a sync, so small writes are [redirected](crate::client::fs::redirects)
 //! instead. Large ones must reach the old blocks, for `shred`.
@@ -32,6 +32,8 @@ pub(super) struct ListedOverwrite {
     pub(super) rests: Rests,
     /// The first unit that has not been examined.
     next_unit: u64,
+    /// A read has failed, so the units are read one by one.
+    reads_singly: bool,
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
@@ -46,27 +48,36 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let units = unit.touched(bytes);
         let begun = self.task.checksums.listed.as_ref().filter(|listed| listed.bytes == *bytes);
-        let next_unit = match begun.map(|listed| listed.next_unit) {
-            Some(next_unit) => next_unit,
-            None if self.was_listed_as_bad((ino, inode), bytes)? => units.start,
+        let mut listed = match begun.cloned() {
+            Some(listed) => listed,
+            None if self.was_listed_as_bad((ino, inode), bytes)? => {
+                let next_unit = units.start;
+                ListedOverwrite { bytes: bytes.clone(), rests, next_unit, reads_singly: false }
+            }
             None => return Ok(()),
         };
-
-        let listed = ListedOverwrite { bytes: bytes.clone(), rests, next_unit };
         self.task.checksums.listed = Some(listed.clone());
         mutant!(ListedUnitKeepsChecksum => return Ok(()));
-        let Some(piece) = self.next_piece((ino, inode), unit, &(next_unit..units.end))? else {
+
+        let Some(first) = self.first_checksum(ino, &(listed.next_unit..units.end))? else {
+            return Ok(());
+        };
+        let end = if listed.reads_singly { first + 1 } else { units.end };
+        let Some(piece) = self.next_piece((ino, inode), unit, &(first..end))? else {
             return Ok(());
         };
 
         match self.read_piece((ino, inode), &piece) {
-            Ok(()) => self.remove_matching_checksums(ino, &piece)?,
-            // The write may heal that too.
-            Err(Stop::Fail(OpError::Io)) => {}
+            Ok(()) => {
+                self.remove_matching_checksums(ino, &piece)?;
+                listed.next_unit = unit.touched(&piece.bytes).end;
+            }
+            // The write may heal that unit too.
+            Err(Stop::Fail(OpError::Io)) if listed.reads_singly => listed.next_unit = end,
+            Err(Stop::Fail(OpError::Io)) => listed.reads_singly = true,
             Err(stop) => return Err(stop),
         }
-        let next_unit = unit.touched(&piece.bytes).end;
-        self.task.checksums.listed = Some(ListedOverwrite { next_unit, ..listed });
+        self.task.checksums.listed = Some(listed);
         Err(Wait::Again.into())
     }
 

@@ -94,7 +94,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Likewise for all units of the source, if the target cannot take their checksums.
+    /// Likewise for all units of the source, if the target cannot take their checksums, or would
+    /// excuse a mismatch that the source does not.
     pub(in crate::client::fs) fn verify_unless_kept(
         &mut self,
         [(source, out, from), (_, into, to)]: [Side<'_>; 2],
@@ -102,12 +103,17 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         mutant!(RemappedUnitUnverified => return Ok(()));
         let unit = into.checksums.active_unit().filter(|it| Some(*it) == out.checksums.unit);
-        if unit.is_some_and(|it| from % it.blocks() == to % it.blocks())
-            && self.has_room_for_checksums()
-        {
+        let is_kept = unit.is_some_and(|it| from % it.blocks() == to % it.blocks())
+            && self.has_room_for_checksums();
+
+        // The target would get the doubt, but not the entry that keeps it from excusing bad data.
+        let bytes = from * BLOCK..(from + blocks) * BLOCK;
+        let may_be_excused = self.is_listed_and_in_doubt((source, out), &bytes)?;
+        mutant!(CloneExcusesListedData => let may_be_excused = false);
+        if is_kept && !may_be_excused {
             return Ok(());
         }
-        self.require_sound((source, out), &(from * BLOCK..(from + blocks) * BLOCK))
+        self.require_sound((source, out), &bytes)
     }
 
     /// Adds the edits for a piece of a move. The target has its new size.

@@ -1,6 +1,6 @@
 //! The removal of checksums before their data changes, on a volume without
-//! [marks](crate::client::fs::marks). It costs a sync. The task has the file's exclusive claim and
-//! its write lock.
+//! [marks](crate::client::fs::marks), and on any volume at the edges of a release. It costs a sync.
+//! The task has the file's exclusive claim and its write lock.
 //!
 //! # Invariants
 //!

@@ -6,13 +6,14 @@
 //!   never in one that is listed as bad.
 //! * Only [settling](crate::client::fs::checksums) ends a doubt.
 //! * Blocks that go to another file take their doubts along, as they do their checksums.
+//!   Listed ones in a doubt must match first, because their entry stays behind.
 
 use super::table::MarkedFile;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
-use crate::format::item::Mapping;
+use crate::format::item::{Inode, Mapping};
 use crate::format::marks::{Mark, Regions};
 use crate::mutant;
 use core::ops::Range;
@@ -35,6 +36,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.fill_in_soon(ino);
         mutant!(ListedUnitExcused => return Ok(true));
         Ok(!self.is_listed_as_bad(ino, unit)?)
+    }
+
+    /// Whether these bytes of a file have both a doubt and listed data.
+    pub(in crate::client::fs) fn is_listed_and_in_doubt(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
+        let Some(mark) = self.doubts(ino)? else { return Ok(false) };
+        let units = unit.span(unit.touched(bytes));
+        let is_in_doubt = mark.doubts().any(|it| it.start < units.end && units.start < it.end);
+        Ok(is_in_doubt && self.is_listed_as_bad(ino, &units)?)
     }
 
     /// Whether the unit with these bytes may have changed without its checksum.

@@ -5,13 +5,14 @@
 //!
 //! Overwrites of listed data therefore cannot rely on their mark, and take
 //! [other steps](crate::client::fs::checksums). For those, a mount that has marks also reads the
-//! list once in each period. No write waits for that reading.
+//! list once in each period. Overwrites wait only for the first such reading after a time of rest.
 //!
 //! # Invariants
 //!
 //! * An excuse rests only on a reading that has begun after its task first asked for one, and after
 //!   the leader has taken this mount's last report.
 //! * If the list cannot be read, the task fails. It neither excuses nor reports the mismatch.
+//! * The mount forgets an entry only through a reading that has all of its reports.
 
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{OpAttempt, Stop, Wait};
@@ -19,19 +20,23 @@ use crate::client::op::OpError;
 use crate::format::Ino;
 use crate::format::bad_data::{BadRange, BadRanges, Fault};
 use crate::format::item::Inode;
+use crate::mutant;
 use core::ops::Range;
 
 /// The last reading of the list. Readings are numbered from 1.
 #[derive(Debug, Clone, Default)]
 pub(in crate::client) struct KnownBadData {
-    /// `None` if that reading has failed.
-    entries: Option<BadRanges>,
+    /// Those of the last good one, and the mount's later reports.
+    entries: BadRanges,
+    has_failed: bool,
     begun: u64,
     ended: u64,
     /// A task waits for a reading that has not begun.
     is_wanted: bool,
     /// The first reading that has all of this mount's reports.
     first_complete: u64,
+    /// The first reading that is recent enough for an overwrite.
+    first_recent: u64,
 }
 
 impl KnownBadData {
@@ -44,16 +49,31 @@ impl KnownBadData {
     }
 
     pub(in crate::client) fn on_read(&mut self, number: u64, entries: Option<&BadRanges>) {
-        if number > self.ended {
-            self.ended = number;
-            self.entries = entries.cloned();
+        if number <= self.ended {
+            return;
+        }
+        self.ended = number;
+        self.has_failed = entries.is_none();
+        mutant!(FailedReadingForgetsList => self.entries = BadRanges::default());
+        if let Some(entries) = entries.filter(|_| number >= self.first_complete) {
+            self.entries.clone_from(entries);
         }
     }
 
-    /// Records that the leader has taken a report, which the mount therefore forgets.
-    pub(in crate::client) fn on_reported(&mut self) {
+    /// Records that the leader has taken a report.
+    pub(in crate::client) fn on_reported(&mut self, range: BadRange) {
+        if range.fault == Fault::Corrupt {
+            self.entries.insert(range);
+        }
         self.first_complete = self.begun + 1;
         self.refresh();
+    }
+
+    /// Asks for a reading, and has overwrites in place wait for it.
+    pub(in crate::client) fn expire(&mut self) {
+        self.refresh();
+        mutant!(OverwriteBeforeListIsRead => return);
+        self.first_recent = self.begun + 1;
     }
 
     /// Asks for a reading that no task waits for.
@@ -77,6 +97,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         bytes: &Range<u64>,
     ) -> Result<bool, Stop> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
+        if self.fs.known_bad_data.ended < self.fs.known_bad_data.first_recent {
+            return Err(Wait::BadData.into());
+        }
         self.is_among_known_bad_ranges(ino, &unit.span(unit.touched(bytes)))
     }
 
@@ -112,16 +135,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         let needed = own.max(known.first_complete);
 
         known.is_wanted |= needed > known.begun;
-        match known.entries {
-            _ if needed > known.ended => Err(Wait::BadData.into()),
-            None => Err(OpError::Io.into()),
-            Some(_) => Ok(()),
+        if needed > known.ended {
+            return Err(Wait::BadData.into());
         }
+        if known.has_failed { Err(OpError::Io.into()) } else { Ok(()) }
     }
 
     /// The entries of the list, and those that the leader has yet to list.
     fn known_bad_ranges(&self) -> impl Iterator<Item = BadRange> {
-        let listed = self.fs.known_bad_data.entries.iter().flat_map(BadRanges::all);
+        let listed = self.fs.known_bad_data.entries.all().iter();
         listed.chain(self.fs.bad_data.corrupt()).copied()
     }
 
