@@ -47,7 +47,7 @@ impl Source {
 
     fn read(&self) -> Option<BadRanges> {
         match self {
-            Source::Volume(volume) => Some(volume.admin_state().ok()?.ranges),
+            Source::Volume(volume) => Some(volume.admin_state_at_once().ok()?.ranges),
             Source::Replica(entries) => Some(BadRanges::clone(entries)),
         }
     }

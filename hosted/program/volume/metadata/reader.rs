@@ -267,14 +267,31 @@ impl Volume {
         self.newest_copy()
     }
 
+    /// Likewise for a caller that is waited for. It reads all copies concurrently.
+    pub(crate) fn admin_state_at_once(&self) -> Result<AdminState, Failure> {
+        let blknos = Vec::from_iter(Slot::ALL.into_iter().flat_map(AdminState::copies));
+        let blocks = self.device.read_ahead(&blknos);
+        let mut blocks: HashMap<_, _> = blknos.into_iter().zip(blocks).collect();
+        self.newest_copy_by(|blkno| {
+            blocks.remove(&blkno).flatten().map_or_else(|| self.device.read(blkno), Ok)
+        })
+    }
+
     /// The newest version of a state that has two copies for each slot.
     pub(crate) fn newest_copy<S: SlotCopies>(&self) -> Result<S, Failure> {
+        self.newest_copy_by(|blkno| self.device.read(blkno))
+    }
+
+    fn newest_copy_by<S: SlotCopies>(
+        &self,
+        mut read: impl FnMut(BlockNo) -> Result<Box<Block>, Failure>,
+    ) -> Result<S, Failure> {
         let volume = self.super_block.volume();
         let mut state = S::default();
         let mut lost = LostSlots::default();
         for slot in Slot::ALL {
             let [first, second] = S::copies(slot).map(|blkno| {
-                let block = self.device.read(blkno)?;
+                let block = read(blkno)?;
                 state.keep_if_newer(&block, &volume, blkno);
                 Ok::<bool, Failure>(is_intact(&block, &volume, blkno))
             });

@@ -75,10 +75,10 @@ impl Pair {
         begin_with(&mut self.stage.world, WRITER, op, &data)
     }
 
-    /// Overwrites these bytes on the device, but has the write fail. So they keep their old sums.
+    /// Has a write of these bytes fail after it has changed its first block on the device.
     fn fail_overwrite(&mut self, at: u64, len: u64) -> Result<(), Violation> {
         let data = vec![0xa5; len as usize];
-        self.contents[0][at as usize..][..data.len()].copy_from_slice(&data);
+        self.contents[0][at as usize..][..len.min(BLOCK - at % BLOCK) as usize].fill(0xa5);
         self.fail_write(self.files[0], at, &data)
     }
 
