@@ -13,13 +13,21 @@ use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
-/// Dirties mapped pages, and keeps them until its input ends.
+/// Dirties mapped pages for each line of its input, and keeps them until that ends.
+///
+/// The write-back of the first pages is redirected, and acknowledged at once. The next page waits
+/// for the file's mark, whose sync waits for those.
 const STORES: &str = "import mmap, os, sys
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
-os.write(file, bytes(65536)); os.fsync(file)
-pages = mmap.mmap(file, 0); pages[:] = b'x' * len(pages)
-print('stored', file=sys.stderr, flush=True); sys.stdin.read()";
+os.write(file, bytes(262144)); os.fsync(file)
+pages = mmap.mmap(file, 0)
+for _ in sys.stdin: pages[:] = b'x' * len(pages); print('stored', file=sys.stderr, flush=True)";
+
+/// The time in which a notification must begin to wait, and that for which it must go on waiting.
+const BEGINNING_TIME: Duration = Duration::from_secs(2);
+const WAITING_TIME: Duration = Duration::from_millis(200);
 
 /// Frees the mount at this path if the test fails.
 struct Rescue<'a>(&'a Path);
@@ -42,7 +50,8 @@ fn threads(process: &Process) -> Vec<(String, char)> {
 fn ends_after(remedy: impl FnOnce(&Path, &Path, bool)) {
     // On earlier kernels, a notification need not wait for the write-back.
     let can_run = is_linux_at_least([6, 16]) && Need::Python.is_met();
-    let Some(volume) = Volume::make("64M").filter(|_| can_run) else { return };
+    // A smaller volume has no space to spare for redirects.
+    let Some(volume) = Volume::make("256M").filter(|_| can_run) else { return };
     let (_server, (_other, there)) = (volume.serve(), volume.mount("other"));
     let (device, at) = (FaultyDevice::over(&volume.device(), &Fault::None), volume.at("at"));
     let mut mount = start_mount(&device.path(), &at);
@@ -52,15 +61,35 @@ fn ends_after(remedy: impl FnOnce(&Path, &Path, bool)) {
     let entry = mounts().unwrap().into_iter().rfind(|it| it.path == at).unwrap();
     assert!(!abort_if_stranded(&entry).unwrap(), "the mount is alive");
 
-    let (held, mut python) = (device.hold_write_of(&[b'x'; 4096]), Command::new("python3"));
+    let mut python = Command::new("python3");
     let mut user =
         Process::start(python.args(["-c", STORES]).arg(at.join("file")).stdin(Stdio::piped()));
-    user.expect_line("stored");
-    let mut cat = Command::new("cat");
-    let _reader = Process::start(cat.arg(there.join("file")).stdout(Stdio::null()));
-    let write = until("the device has the write-back", || held.try_recv().ok());
     let blocked = ("inval".to_owned(), 'D');
-    until("the notification waits", || threads(&mount.process).contains(&blocked).then_some(()));
+
+    // Anything on the machine can begin the write-back first, such as a `sync`. Then none waits.
+    let (write, _reader) = until("the notification waits", || {
+        let held = device.hold_write_of(&[b'x'; 4096]);
+        user.send_line("");
+        user.expect_line("stored");
+        let mut cat = Command::new("cat");
+        let mut reader = Process::start(cat.arg(there.join("file")).stdout(Stdio::null()));
+        let write = until("the device has the write-back", || held.try_recv().ok());
+
+        let (start, mut last_running) = (Instant::now(), Instant::now());
+        let is_waiting = until("the notification waits or has ended", || {
+            if !threads(&mount.process).contains(&blocked) {
+                last_running = Instant::now();
+                return (start.elapsed() > BEGINNING_TIME).then_some(false);
+            }
+            (last_running.elapsed() > WAITING_TIME).then_some(true)
+        });
+        if is_waiting {
+            return Some((write, reader));
+        }
+        drop(write);
+        reader.wait();
+        None
+    });
 
     let watchdog = mount.process.watchdog().unwrap();
     kill_process(watchdog, Signal::STOP).unwrap();
