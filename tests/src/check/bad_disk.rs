@@ -144,6 +144,8 @@ struct Call {
     /// The blocks that it has verified. They may be about to lose their checksums, so a flaw that
     /// arose now would come too late for anything to detect it.
     verified: BTreeSet<BlockNo>,
+    /// The same with their files. Another file that shares a block may have no checksum for it.
+    verified_in: BTreeSet<(Ino, BlockNo)>,
     has_met_flaw: bool,
     /// It may have started again, as a new call on data that has lost its checksums.
     may_have_restarted: bool,
@@ -390,6 +392,7 @@ impl BadDisk {
                 effect,
                 first_flaw,
                 verified: BTreeSet::new(),
+                verified_in: BTreeSet::new(),
                 has_met_flaw: false,
                 may_have_restarted: false,
             },
@@ -400,6 +403,13 @@ impl BadDisk {
     pub fn on_call_ended(&self, id: CallId, result: &Result<Reply, OpError>) {
         let mut state = self.0.borrow_mut();
         let Some(Call { effect, first_flaw, .. }) = state.calls.remove(&id) else { return };
+
+        // It may have passed a write that had verified its block, and then waited for a mark.
+        if let Effect::TurnsOff { ino, .. } = effect {
+            for call in state.calls.values_mut() {
+                call.verified_in.retain(|(file, _)| *file != ino);
+            }
+        }
         let Effect::Remaps(remap) = effect else { return };
 
         let mut passed_on = Vec::new();
@@ -447,7 +457,7 @@ impl BadDisk {
 
         // A call may also rely on reads of a block that has no checksum at the moment.
         let has_verified = read.purpose == Purpose::Merge
-            && call.verified.contains(&read.blkno)
+            && call.verified_in.contains(&(read.ino, read.blkno))
             && !call.may_have_restarted;
         let is_adding = call.effect.adds_checksums() && !call.has_met_flaw;
         let may_be_wrong = state.may_fail(read.ino) || !call.has_met_flaw;
@@ -540,6 +550,7 @@ impl Reading {
             && let Some(call) = state.calls.get_mut(&self.read.call)
         {
             call.verified.insert(self.read.blkno);
+            call.verified_in.insert((self.read.ino, self.read.blkno));
         }
     }
 }

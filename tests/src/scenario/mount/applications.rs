@@ -291,6 +291,8 @@ impl Applications {
         // A mount evicted before faults stopped finds out later, and fails calls until it exits.
         let state = world.guest(app_host.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
+        let space = || world.guest(app_host.host).map(|platform: &Platform| platform.mount.space());
+        let broken = broken.map(|broken| format!("{broken}; its volume has {:?}", space()));
         seen.violation = seen.violation.take().or(broken);
         if seen.has_done_enough(app_host.host) && mounted.host.threads.count() == 0 {
             kernel.shrink_all();
