@@ -103,8 +103,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         mutant!(RemappedUnitUnverified => return Ok(()));
         let unit = into.checksums.active_unit().filter(|it| Some(*it) == out.checksums.unit);
-        let is_kept = unit.is_some_and(|it| from % it.blocks() == to % it.blocks())
-            && self.has_room_for_checksums();
+        let is_aligned = unit.is_some_and(|unit| from % unit.blocks() == to % unit.blocks());
+        let is_kept = is_aligned && self.has_room_for_checksums();
 
         // The target would get the doubt, but not the entry that keeps it from excusing bad data.
         let bytes = from * BLOCK..(from + blocks) * BLOCK;

@@ -47,7 +47,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
         let Some(mark) = self.doubts(ino)? else { return Ok(false) };
         let units = unit.span(unit.touched(bytes));
-        let is_in_doubt = mark.doubts().any(|it| it.start < units.end && units.start < it.end);
+        let overlaps = |doubt: Range<u64>| doubt.start < units.end && units.start < doubt.end;
+        let is_in_doubt = mark.doubts().any(overlaps);
         Ok(is_in_doubt && self.is_listed_as_bad(ino, &units)?)
     }
 

@@ -3,7 +3,7 @@
 //! The mount that has left a doubt may have found corruption in it before. Only the list remembers
 //! that. The platform reads it when a task meets a mismatch in a doubt, which is rare.
 //!
-//! Overwrites of listed data therefore cannot rely on their mark, and take
+//! An entry outlasts the write that heals it. So overwrites of listed data take
 //! [other steps](crate::client::fs::checksums). For those, a mount that has marks also reads the
 //! list once in each period. Overwrites wait only for the first such reading after a time of rest.
 //!
