@@ -6,6 +6,7 @@ use crate::admin::retries::Setback;
 use crate::admin::settings::unstopped;
 use crate::failure::Failure;
 use crate::health::names::client_by_id;
+use crate::size;
 use crate::volume::device::DeviceReader;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{FreezeReport, FreezeResult};
@@ -65,14 +66,13 @@ impl Served {
         Ok(connection)
     }
 
+    fn status(&self) -> Option<LeaderStatus> {
+        self.leader.and_then(|at| LeaderStatus::query(&self.volume, &at).ok())
+    }
+
     /// The clients that a report names, with their hosts and mount points.
     pub(crate) fn clients(&self, report: &FreezeReport) -> String {
-        let status = self.leader.and_then(|at| LeaderStatus::query(&self.volume, &at).ok());
-        let mut names: Vec<_> =
-            report.clients().map(|client| client_by_id(status.as_ref(), client)).collect();
-        let more = (report.count as usize).saturating_sub(names.len());
-        names.extend((more > 0).then(|| format!("{more} more")));
-        names.join(", ")
+        client_names(self.status().as_ref(), report)
     }
 
     /// Why a freeze with this timeout has failed, and the remedy.
@@ -93,6 +93,12 @@ impl Served {
                  fenced",
                 clients()
             ),
+            FreezeResult::Relocating => format!(
+                "the data that {} may still write is being copied, which goes on; retry later, or \
+                 power off the host and run outrider fenced",
+                clients()
+            ),
+            FreezeResult::NoRoom => lack_of_room(self.status().as_ref(), report),
             FreezeResult::Expired if report.count > 0 => {
                 format!(
                     "{} still wrote after {seconds} s; retry with a longer --timeout",
@@ -108,5 +114,46 @@ impl Served {
                 "another command has thawed it; retry".to_owned()
             }
         }
+    }
+}
+
+fn client_names(status: Option<&LeaderStatus>, report: &FreezeReport) -> String {
+    let mut names: Vec<_> = report.clients().map(|client| client_by_id(status, client)).collect();
+    let more = (report.count as usize).saturating_sub(names.len());
+    names.extend((more > 0).then(|| format!("{more} more")));
+    names.join(", ")
+}
+
+/// The obstacle to a snapshot whose copies of exposed blocks do not fit, and the remedy.
+fn lack_of_room(status: Option<&LeaderStatus>, report: &FreezeReport) -> String {
+    // Each of those clients has the size of all copies.
+    let clients = status.iter().flat_map(|status| &status.clients);
+    let amount = match clients.map(|client| u64::from(client.unfit_mib.get())).max() {
+        Some(mib @ 1..) => size::show(mib << 20),
+        Some(0) | None => "data".to_owned(),
+    };
+    format!(
+        "there is no room to copy the {amount} that {} may still write; free space, reboot the \
+         host, or power it off and run outrider fenced",
+        client_names(status, report)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FreezeReport, FreezeResult, lack_of_room};
+    use crate::health::verdict::tests::answer;
+    use outrider_core::format::ClientId;
+
+    #[test]
+    fn lack_of_room_names_the_bytes_and_the_fence() {
+        let report = FreezeReport::new(FreezeResult::NoRoom, [ClientId(5)]);
+        let mut status = answer();
+        status.clients[1].unfit_mib = 3072.into();
+
+        let text = lack_of_room(Some(&status), &report);
+        assert!(text.contains("the 3 GiB that client 5 "), "{text}");
+        assert!(text.ends_with("outrider fenced"), "{text}");
+        assert!(lack_of_room(None, &report).contains("the data that client 5 may"));
     }
 }

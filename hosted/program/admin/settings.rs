@@ -239,6 +239,10 @@ fn explain(obstacle: &Obstacle) -> (String, String) {
             "does not encrypt its connection".to_owned(),
             "unmount it, and omit noencrypt".to_owned(),
         ),
+        Reason::UNFENCED => (
+            "is evicted but not fenced".to_owned(),
+            "reboot its host, or power it off and run outrider fenced".to_owned(),
+        ),
         Reason::NOT_RUNNING => ("is not running".to_owned(), "start it".to_owned()),
         Reason::RUNNING => ("is running".to_owned(), "stop it".to_owned()),
         Reason::NOT_STOPPED => (
@@ -252,4 +256,18 @@ fn explain(obstacle: &Obstacle) -> (String, String) {
 /// Enables the `wanted` features.
 pub(crate) fn enable(target: &Target, wanted: u64) -> Result<Changed, Failure> {
     change(target, |current| Ok(Settings { features: current.features | wanted, ..*current }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NodeId, Obstacle, Reason, explain};
+    use outrider_core::format::ClientId;
+
+    #[test]
+    fn unfenced_client_is_explained_with_its_remedy() {
+        let node = NodeId::Client(ClientId(4));
+        let (problem, remedy) = explain(&Obstacle { node, reason: Reason::UNFENCED, detail: 0 });
+        assert_eq!(problem, "is evicted but not fenced");
+        assert!(remedy.ends_with("outrider fenced"), "{remedy}");
+    }
 }

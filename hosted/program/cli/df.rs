@@ -5,20 +5,27 @@ use crate::admin::connection::{self, AdminConnection, Target};
 use crate::admin::virtual_xattr::query_failure;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use crate::volume::metadata::reader;
 use crate::{output, size};
 use clap::Args;
 use outrider_api::Volume;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The rest of the report does not need the device, so it waits no longer for it.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show a volume's used and free space.
 ///
 /// A block that clones share is used once. The space that this saves is shown too, and so is the
-/// part of the used space that only snapshots hold.
+/// part of the used space that only snapshots hold. Users with access to the device also see the
+/// part that is quarantined until evicted clients are fenced.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -42,6 +49,7 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
         Some(at) => (query_mount(at)?, query_shared(at)?),
         None => query_leader(&target)?,
     };
+    let quarantined = read_quarantined(&target.device);
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
     let (all, used) = (bytes(blocks), bytes(blocks.saturating_sub(free)));
     if options.json {
@@ -53,6 +61,7 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
             "bytes_free": all.saturating_sub(used),
             "bytes_saved": bytes(saved),
             "bytes_held": bytes(held),
+            "bytes_quarantined": quarantined.map(bytes),
         });
         return Ok((0, Some(value)));
     }
@@ -61,8 +70,9 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
         _ => format!(", {} {what}", size::show(bytes(blocks))),
     };
     let (saved, held) = (note(saved, "saved by clones"), note(held, "held by snapshots"));
+    let quarantined = note(quarantined.unwrap_or(0), "quarantined");
     let line = format!(
-        "{}: {} of {} used, {} free{saved}{held}\n",
+        "{}: {} of {} used, {} free{saved}{held}{quarantined}\n",
         plain(target.device.display()),
         size::show(used),
         size::show(all),
@@ -81,6 +91,18 @@ pub(super) fn query_mount(at: &Path) -> Result<(u64, u64), Failure> {
 fn query_shared(at: &Path) -> Result<[u64; 2], Failure> {
     let bytes = Volume::open(at).and_then(|it| Ok([it.bytes_saved()?, it.bytes_held()?]));
     Ok(bytes.map_err(query_failure(at))?.map(|it| it.unwrap_or(0) / BLOCK_BYTES as u64))
+}
+
+/// The blocks that are quarantined for evicted clients, if this user can read the device.
+fn read_quarantined(device: &Path) -> Option<u64> {
+    let device = device.to_owned();
+    let count = move || {
+        let volume = reader::Volume::open(&device)?;
+        // A busy leader may overwrite the blocks being read; the retry uses a newer root.
+        let read = || volume.quarantined(&volume.newest_root()?);
+        read().or_else(|_| read())
+    };
+    with_timeout(DEVICE_TIMEOUT, count).ok()?.ok()
 }
 
 /// Queries the leader for the volume's total and free blocks, and the saved and the held ones.

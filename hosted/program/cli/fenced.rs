@@ -27,9 +27,9 @@ const READ_ATTEMPTS: u32 = 50;
 
 /// Confirm that a client is fenced, and release its space and locks.
 ///
-/// The preallocated space of a dead client, and the files that it could still write, are
+/// The preallocated space of a dead client, and the blocks that it could still write, are
 /// quarantined until it is fenced. Run this command only if its host is powered off, has rebooted,
-/// or has lost access to the device. If the client can still write, it can corrupt file data.
+/// or has lost access to the device. If the client can still write, it can corrupt the volume.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// A path in another mount of the volume, or its block device or image file.

@@ -224,7 +224,11 @@ impl Freezer {
             FreezeResult::NotFrozen if token != 0 => {
                 "the leader has changed, or its last freeze has another token".to_owned()
             }
-            FreezeResult::NotFrozen | FreezeResult::AlreadyFrozen | FreezeResult::Silent => {
+            FreezeResult::NotFrozen
+            | FreezeResult::AlreadyFrozen
+            | FreezeResult::Silent
+            | FreezeResult::Relocating
+            | FreezeResult::NoRoom => {
                 "the volume was not frozen, or its leader has changed".to_owned()
             }
         })

@@ -293,15 +293,8 @@ impl Volume {
         let freed = self.lists(&root, Tree::Freed, |key| {
             Ok(json!({ "commit": whole::<FreedKey>(key)?.commit.get() }))
         })?;
-        let quarantine = self.lists(&root, Tree::Quarantine, |key| {
-            let key = whole::<QuarantineKey>(key)?;
-            let owner = match OwnerKind::parse(key.kind)? {
-                OwnerKind::Round => "round",
-                OwnerKind::Client => "client",
-                OwnerKind::Spare => "spare",
-            };
-            Ok(json!({ owner: key.owner.get() }))
-        })?;
+        let quarantine =
+            self.lists(&root, Tree::Quarantine, |key| show_owner(whole::<QuarantineKey>(key)?))?;
         let rounds = root.term().round() + 1..;
         let takeover = rounds.zip(&fields.takeover).filter(|(_, start)| start.get() != 0);
         let takeover: Map<String, Value> =
@@ -493,6 +486,18 @@ fn show_snapshot(snapshot: &Snapshot) -> Value {
     })
 }
 
+/// The owner of a quarantined list. For exposed blocks, that is the era of an eviction.
+fn show_owner(key: &QuarantineKey) -> Result<Value, Corruption> {
+    let kind = match OwnerKind::parse(key.kind)? {
+        OwnerKind::Round => "round",
+        OwnerKind::Client => "client",
+        OwnerKind::Spare => "spare",
+        OwnerKind::Exposed => "exposed",
+    };
+    let owner = key.exposed().map_or(key.owner.get(), |(era, _)| era.0.into());
+    Ok(json!({ kind: owner }))
+}
+
 fn show_client(key: &ClientKey, record: &ClientRecord) -> Value {
     let name = record.name.split(|byte| *byte == 0).next().unwrap_or_default();
     let states = ["mounted", "leaving", "evicted"];
@@ -504,10 +509,26 @@ fn show_client(key: &ClientKey, record: &ClientRecord) -> Value {
         "read_only": record.flags & 1 != 0,
         "voter": record.flags & 2 != 0,
         "preemptible": record.flags & ClientRecord::PREEMPTIBLE != 0,
+        "marks": record.flags & ClientRecord::MARKS != 0,
+        "eviction_era": record.era().0,
+        "relocated": record.flags & ClientRecord::RELOCATED != 0,
         "host": hex::encode(record.host_id),
         "boot": hex::encode(record.boot_id),
         "transaction": record.transaction.get(),
         "loan": record.loan.get(),
         "snapshot": record.snapshot.get(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{QuarantineKey, json, show_owner};
+    use outrider_core::format::BlockNo;
+    use outrider_core::format::snapshots::Era;
+
+    #[test]
+    fn exposed_list_is_shown_with_its_era() {
+        let key = QuarantineKey::of_exposed(Era(3), BlockNo(1 << 20));
+        assert_eq!(show_owner(&key), Ok(json!({ "exposed": 3 })));
+    }
 }

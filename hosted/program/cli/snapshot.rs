@@ -52,7 +52,9 @@ enum Action {
     /// Create a snapshot.
     ///
     /// Writers on all hosts pause while their mounts commit. The command tries three times. It
-    /// fails, and names them, if clients are unresponsive, or evicted and may still write to files.
+    /// fails, and names them, if clients are unresponsive. If a client is evicted but not fenced,
+    /// the command first waits for a copy of the data that this client may still write. It fails if
+    /// that does not fit, or if the volume lacks the feature overwrite-checksums.
     Create {
         #[command(flatten)]
         named: Named,

@@ -51,9 +51,9 @@ pub(crate) struct Options {
     /// The recovery window in milliseconds: at least two leases plus 9000. See mkfs.
     #[arg(long, value_name = "MS", value_parser = parse_time)]
     recovery_ms: Option<u32>,
-    /// How long others wait to change the files of an evicted but unfenced client, in milliseconds.
-    /// Must exceed the longest time that a write can be in flight. Servers use their device's
-    /// timeout if that is longer.
+    /// Without the feature overwrite-checksums: how long others wait to change the files of an
+    /// evicted but unfenced client, in milliseconds. Must exceed the longest time that a write can
+    /// be in flight. Servers use their device's timeout if that is longer.
     #[arg(long, value_name = "MS", value_parser = parse_time)]
     io_lifetime_ms: Option<u32>,
     /// Enable the feature `quotas`. Run outrider quota scan afterwards, to count the existing

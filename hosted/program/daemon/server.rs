@@ -138,7 +138,9 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let lifetime = IoLifetime::of(device, &volume);
     let identity = slot_locks.identity(&volume, config.fenced)?;
     let node_config = setup::node_config(config, &volume, address, identity, &lifetime)?;
-    lifetime.log(device, slot);
+    if !volume.has_marks() {
+        lifetime.log(device, slot);
+    }
     device_number(device).into_iter().for_each(requirements::warn);
     let (node_waker, main_waker) = (Waker::new().map_err(failed)?, Waker::new().map_err(failed)?);
     let role = Role::Server(slot.number().into());

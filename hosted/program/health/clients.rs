@@ -133,7 +133,8 @@ pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) ->
         observations.retained.iter().find(|files| files.client == client.client.get())
     };
     let is_awaited = |client: &&ClientStatusRecord| {
-        client.is_evicted() && (client.blocks_quarantined.get() > 0 || retained(client).is_some())
+        let has_space = client.blocks_quarantined.get() > 0;
+        client.is_evicted() && (has_space || exposes(client) || retained(client).is_some())
     };
     let describe = |client: &ClientStatusRecord| {
         let name = observations.names.client(client);
@@ -149,13 +150,39 @@ pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) ->
         };
         let writes =
             retained(client).map_or(String::new(), |files| format!(". {}", files.consequence()));
+        let reboot = match exposes(client) {
+            true => "Its files are usable. To get that space back, reboot",
+            false => "Reboot",
+        };
+        let copies = lack_of_copies(client);
         format!(
-            "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
-             off and run `{fenced}`{writes}{failed}",
+            "{name} is evicted but not fenced; {bytes} quarantined. {reboot} its host, or power it \
+             off and run `{fenced}`{writes}{copies}{failed}",
             fenced = command!("outrider fenced {} {}", device, number.get())
         )
     };
     answer.clients.iter().filter(is_awaited).map(describe).collect()
+}
+
+/// Whether an evicted client has exposed blocks, so that none of its files is retained.
+fn exposes(client: &ClientStatusRecord) -> bool {
+    client.flags & ClientStatusRecord::EXPOSES != 0
+}
+
+/// What follows the remedy for an unfenced client whose exposed blocks cannot be relocated.
+fn lack_of_copies(client: &ClientStatusRecord) -> String {
+    let mut text = String::new();
+    if let mib @ 1.. = u64::from(client.unfit_mib.get()) {
+        text += &format!(
+            ". Until then, snapshots need room for a copy of {}, which the last one did not find",
+            size::show(mib << 20)
+        );
+    }
+    if client.flags & ClientStatusRecord::READ_IN_PLACE != 0 {
+        text += ". No mount can write, so read-only mounts read its files in place, and data that \
+                 it was overwriting can still change; a writable mount would end that too";
+    }
+    text
 }
 
 /// Hosts whose clocks differ from this host's.

@@ -102,4 +102,4 @@ fn summary(answer: &LeaderStatus) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;

@@ -50,7 +50,7 @@ pub use fiemap::physical_ranges;
 pub use geometry::{count_blocks, discard_unit};
 
 /// Most requests queued or in flight. The writes that the barrier holds never fill the queue.
-const QUEUE_DEPTH: usize = 256;
+const QUEUE_DEPTH: usize = 320;
 const _: () = assert!(QUEUE_DEPTH >= outrider_core::server::TRANSFERS_MAX as usize + 32);
 const _: () = assert!(QUEUE_DEPTH >= WRITES_IN_FLIGHT_MAX as usize + 32);
 

@@ -6,13 +6,15 @@
 //!
 //! # Invariants
 //!
-//! * The result never underestimates the known timeouts: the slowest path counts, and a disabled
-//!   timeout counts as infinite.
+//! * The result never underestimates the known timeouts: the slowest path counts, or all that
+//!   dm-multipath tries in turn, and a disabled timeout counts as infinite.
 //! * A delay is [bounded](WriteDelay::is_bounded) only if the driver of every path fails a request
-//!   that has timed out, and every layer above is known to pass that on.
+//!   that has timed out, and every layer above is known to pass that on. A map whose table cannot
+//!   be read is not.
 
-use super::layers::is_unknown_stack;
+use super::layers::{is_unknown_stack, mapper};
 use super::sysfs::{device_dir, entries, name, text, whole_device};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,6 +36,27 @@ const CONTROLLER: [&str; 2] = ["fast_io_fail_tmo", "ctrl_loss_tmo"];
 
 /// SCSI host drivers that show a request timeout, but restart the timer when it expires.
 const RESTARTING_HOSTS: [&str; 3] = ["virtio_scsi", "storvsc_host", "storvsc"];
+
+/// iSCSI restarts a request's timer if the request has transferred data, and again to ping the
+/// target. So an attempt takes this many timeouts.
+const ISCSI_TIMEOUTS_PER_ATTEMPT: u32 = 3;
+
+/// The targets of device mapper that hold no request. Multipath does only if its table says so.
+const PASSING_TARGETS: [&str; 7] =
+    ["linear", "striped", "unstriped", "crypt", "flakey", "error", "zero"];
+
+/// What a layer does with a request that a device below it has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum OnFailure {
+    Fails,
+    /// It fails the request once each other path has done so.
+    TriesEachPath,
+    /// It can keep the request without a limit, or is not known to fail it.
+    MayQueue,
+}
+
+/// Reads that from the table of the map with this name.
+type Tables<'a> = &'a dyn Fn(&str) -> io::Result<OnFailure>;
 
 /// How long a device may hold a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +80,15 @@ impl WriteDelay {
         paths.reduce(both).unwrap_or(WriteDelay::UNKNOWN)
     }
 
+    /// The delay of a device that tries these paths one after another.
+    fn in_turn(paths: impl Iterator<Item = WriteDelay>) -> WriteDelay {
+        let both = |one: WriteDelay, other: WriteDelay| {
+            let shorter = one.timeouts.min(other.timeouts).unwrap_or_default();
+            WriteDelay::slowest([one, other].into_iter()).plus(shorter)
+        };
+        paths.reduce(both).unwrap_or(WriteDelay::UNKNOWN)
+    }
+
     fn plus(self, more: Duration) -> WriteDelay {
         let timeouts = self.timeouts.map(|time| time.saturating_add(more).min(INFINITE));
         WriteDelay { timeouts, ..self }
@@ -66,29 +98,72 @@ impl WriteDelay {
 /// The longest write delay of the block device with this number.
 #[must_use]
 pub fn max_write_delay(sys: &Path, device: u64) -> WriteDelay {
-    device_delay(sys, &device_dir(sys, device))
+    device_delay(sys, &device_dir(sys, device), &read_table)
+}
+
+fn read_table(map: &str) -> io::Result<OnFailure> {
+    judge_targets(&mapper::kinds(map)?, || mapper::queues_without_path(map))
+}
+
+/// What a map with these targets does. Only for multipath is `queues` called, since the parameters
+/// of other targets can have a key.
+fn judge_targets(kinds: &[String], queues: impl Fn() -> io::Result<bool>) -> io::Result<OnFailure> {
+    let mut worst = if kinds.is_empty() { OnFailure::MayQueue } else { OnFailure::Fails };
+    for kind in kinds {
+        worst = worst.max(match kind.as_str() {
+            "multipath" if !queues()? => OnFailure::TriesEachPath,
+            kind if PASSING_TARGETS.contains(&kind) => OnFailure::Fails,
+            _ => OnFailure::MayQueue,
+        });
+    }
+    Ok(worst)
 }
 
 /// The longest write delay of the device at this sysfs directory, or at a link to it.
-fn device_delay(sys: &Path, device: &Path) -> WriteDelay {
+fn device_delay(sys: &Path, device: &Path, tables: Tables<'_>) -> WriteDelay {
     let Some(device) = whole_device(device) else { return WriteDelay::UNKNOWN };
     let paths = [entries(&device.join("slaves")), nvme_paths(&device)].concat();
-    if !paths.is_empty() {
-        // From Linux 6.16 on, an NVMe namespace can queue requests after its last path is gone.
-        let queueing = number(&device.join("delayed_removal_secs")).unwrap_or(0);
-        let paths = paths.iter().map(|path| device_delay(sys, path));
-        let below = WriteDelay::slowest(paths).plus(Duration::from_secs(queueing.into()));
-        // DRBD, for one, can suspend I/O without a limit.
-        return WriteDelay { is_bounded: below.is_bounded && !is_unknown_stack(&device), ..below };
+    if paths.is_empty() {
+        return path_delay(sys, &device);
     }
-    let Some(request) = number(&device.join("queue/io_timeout")) else {
+
+    let delays = paths.iter().map(|path| device_delay(sys, path, tables));
+    let below = match on_failure(&device, tables) {
+        OnFailure::Fails => WriteDelay::slowest(delays),
+        OnFailure::TriesEachPath => WriteDelay::in_turn(delays),
+        OnFailure::MayQueue => WriteDelay { is_bounded: false, ..WriteDelay::slowest(delays) },
+    };
+    // From Linux 6.16 on, an NVMe namespace can queue requests after its last path is gone.
+    let queueing = number(&device.join("delayed_removal_secs")).unwrap_or(0);
+    below.plus(Duration::from_secs(queueing.into()))
+}
+
+/// What the layer at this sysfs directory does when a device below it fails a request.
+fn on_failure(layer: &Path, tables: Tables<'_>) -> OnFailure {
+    if layer.join("dm").exists() {
+        let table = text(&layer.join("dm/name")).and_then(|map| tables(&map).ok());
+        return table.unwrap_or(OnFailure::MayQueue);
+    }
+
+    // With ANA, NVMe's multipath queues while a controller is live, even if no path is accessible.
+    let has_ana = nvme_paths(layer).iter().any(|path| path.join("ana_state").exists());
+    // DRBD, for one, can suspend I/O without a limit.
+    if has_ana || is_unknown_stack(layer) { OnFailure::MayQueue } else { OnFailure::Fails }
+}
+
+/// The longest write delay of a disk that lies on no other.
+fn path_delay(sys: &Path, device: &Path) -> WriteDelay {
+    let Some(timeout) = number(&device.join("queue/io_timeout")) else {
         return WriteDelay::UNKNOWN;
     };
-    let request = Duration::from_millis(request.into());
-    let requests = retries(sys, &device).map(|retries| request * retries.saturating_add(1));
-    let timeouts = Some(requests.unwrap_or(INFINITE));
-    WriteDelay { timeouts, is_bounded: !restarts_timer(&device) }
-        .plus(path_loss_timeout(sys, &device))
+    let is_iscsi = device.ancestors().any(|above| above.join("iscsi_session").exists());
+    let timeouts = if is_iscsi { ISCSI_TIMEOUTS_PER_ATTEMPT } else { 1 };
+    let attempt = Duration::from_millis(timeout.into()) * timeouts;
+
+    let attempts = retries(sys, device).map(|retries| attempt * retries.saturating_add(1));
+    let timeouts = Some(attempts.unwrap_or(INFINITE));
+    WriteDelay { timeouts, is_bounded: !restarts_timer(device) }
+        .plus(path_loss_timeout(sys, device))
 }
 
 /// The paths of an NVMe namespace with native multipath. `nvme0n1` has no queue of its own, and its

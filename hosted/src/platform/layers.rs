@@ -10,7 +10,7 @@
 //! * A device that sysfs does not show never counts as safe. Nor does one of another driver that
 //!   stacks on disks, or one that a process serves.
 
-mod mapper;
+pub(super) mod mapper;
 
 use super::sysfs::{device_dir, entries, name, text, whole_device};
 use std::io;

@@ -18,7 +18,7 @@ use super::options::Phase;
 use super::overlay::{Overlay, Stage};
 use super::report::NoteKind;
 use super::run::{Item, Record, Run};
-use super::snapshots::Ready;
+use super::snapshots::{Ready, Snapshots};
 use super::space::{RESERVE_PIECES, Space, shortfall};
 use super::state::State;
 use super::tree::{Builder, Shape};
@@ -113,7 +113,7 @@ impl Build<'_> {
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
         let voters = self.fixed.voters(&cx.volume);
         let is_closed = state.has_reused_blocks.then_some(true);
-        let features = missing_feature(cx, plan.needs_clones, snapshots.era);
+        let features = missing_feature(cx, plan.needs_clones, &snapshots);
         let changes = Changes { voters, features, is_closed, ..Changes::default() };
         let volume = cx.volume.changed(&changes, self.cluster_key);
         let mut volume = volume.map_err(|_| Error::NoNumbers)?;
@@ -191,8 +191,11 @@ impl Build<'_> {
 }
 
 /// The feature that the items need and the volume lacks, or 0.
-fn missing_feature(cx: &mut Context<'_, '_>, needs_clones: bool, era: Era) -> u64 {
-    let (bit, name) = if era > Era(0) && !cx.volume.has_snapshots() {
+fn missing_feature(cx: &mut Context<'_, '_>, needs_clones: bool, snapshots: &Snapshots) -> u64 {
+    // On a volume with marks, evictions begin eras too.
+    let needs_snapshots =
+        !snapshots.ready.is_empty() || snapshots.era > Era(0) && !cx.volume.has_marks();
+    let (bit, name) = if needs_snapshots && !cx.volume.has_snapshots() {
         (INCOMPAT_SNAPSHOTS, "snapshots")
     } else if needs_clones && !cx.volume.has_clones() {
         (INCOMPAT_CLONES, "clones")

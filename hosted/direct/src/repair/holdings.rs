@@ -38,8 +38,8 @@ pub(crate) fn raise(next: &mut u64, used: u64) {
 
 /// The readable records of the trees other than the manifest.
 pub(crate) struct Holdings {
-    /// The blocks that are free, freed, lent, quarantined, or in a reserve, and the runs that have
-    /// left the manifest and are queued or held.
+    /// The blocks that are free, freed, lent, in a reserve, quarantined or queued for that, and the
+    /// runs that have left the manifest and are queued or held.
     pub(crate) unused: BlockMap,
     /// The first blocks of the trees' nodes.
     pub(crate) nodes: Vec<BlockNo>,
@@ -137,8 +137,10 @@ impl Holdings {
             [Tree::Loans, Tree::Freed, Tree::Quarantine].into_iter().all(is_whole)
                 && [Tree::FreeByBlock, Tree::FreeByLength].into_iter().any(is_whole);
         holdings.has_all_references = is_whole(Tree::References) && is_whole(Tree::Shared);
-        let has_had_snapshots = root.is_some_and(|root| root.fields().era.get() > 0);
-        holdings.has_all_unused &= holdings.has_all_references || !has_had_snapshots;
+
+        // Only after a snapshot or an eviction can those two trees list unused blocks.
+        let has_eras = root.is_some_and(|root| root.fields().era.get() > 0);
+        holdings.has_all_unused &= holdings.has_all_references || !has_eras;
         holdings
     }
 
@@ -156,7 +158,7 @@ impl Holdings {
                 let (key, list) = (LoanKey::ref_from_bytes(key).ok()?, records::list(value).ok()?);
                 let last = list.last()?.last().0;
                 match Pool::parse(key.pool).ok()? {
-                    Pool::Add | Pool::Drop | Pool::DropRun => return None,
+                    Pool::Add | Pool::Drop | Pool::DropRun | Pool::Exposed => return None,
                     Pool::Inodes => raise(&mut self.next.ino, last),
                     Pool::RunIds => raise(&mut self.next.run, last),
                     Pool::Data | Pool::Runs | Pool::Compaction | Pool::Trim => {
@@ -176,6 +178,9 @@ impl Holdings {
                 for part in queued(value, blocks).ok()?.iter() {
                     self.further_references.apply(part);
                     self.take_held(part.extent(), part.pool == Pool::DropRun);
+                    if part.pool == Pool::Exposed {
+                        self.unused.insert(part.extent());
+                    }
                 }
             }
             Tree::Shared => {

@@ -14,7 +14,6 @@ use super::state::State;
 use super::tree;
 use crate::read::walk::Tree;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::records::Pool;
 use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::snapshots::{Era, Snapshot};
@@ -46,7 +45,7 @@ impl Protected {
     fn read(&mut self, cx: &mut Context<'_, '_>, root: &RootBlock) -> bool {
         let blocks = cx.volume.blocks();
         let queue = tree::walk(cx, Tree::References, &root.references, |_, value| {
-            for part in queued(value, blocks).ok()?.iter().filter(|it| it.pool != Pool::Add) {
+            for part in queued(value, blocks).ok()?.iter().filter(|it| it.pool.is_drop()) {
                 self.add(part.extent(), part.birth, NEVER);
             }
             Some(())

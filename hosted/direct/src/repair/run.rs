@@ -14,7 +14,7 @@ use super::report::NoteKind;
 use crate::read::device::{UNREADABLE, read_each, read_one};
 use crate::read::run_reader::{ItemBlock, RunReader};
 use outrider_core::format::block::Volume;
-use outrider_core::format::item::{FileExtent, Mapping};
+use outrider_core::format::item::FileExtent;
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::records::{ManifestEntry, ManifestKey, ZoneRange};
 use outrider_core::format::root::LEVELS;
@@ -276,10 +276,9 @@ impl Run {
                             self.extent_blocks.push(at);
                         }
                         if let Value::Bytes(value) = value
-                            && let Ok(Mapping::Data(data)) =
-                                FileExtent::parse(last, value).map(|it| it.mapping)
+                            && let Ok(extent) = FileExtent::parse(last, value)
                         {
-                            self.birth_max = self.birth_max.max(data.birth);
+                            self.birth_max = self.birth_max.max(extent.mapping.birth());
                         }
                     }
                     _ => {}

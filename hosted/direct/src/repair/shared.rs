@@ -23,9 +23,10 @@ impl Counts {
         *self.0.entry(extent.end()).or_default() -= times;
     }
 
-    /// Applies an entry of the queue or of a journal, if it is an addition or a drop.
+    /// Applies an entry of the queue or of a journal, if file data gains or loses a reference.
     pub(crate) fn apply(&mut self, part: PoolPart) {
-        let times = i64::from(part.pool == Pool::Add) - i64::from(part.pool == Pool::Drop);
+        let is_lost = matches!(part.pool, Pool::Drop | Pool::Exposed);
+        let times = i64::from(part.pool == Pool::Add) - i64::from(is_lost);
         if times != 0 {
             self.add(part.extent(), times);
         }
@@ -63,5 +64,24 @@ impl Counts {
             }
         }
         table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BlockNo, Counts, Extent, Pool, PoolPart};
+    use outrider_core::format::snapshots::Era;
+
+    #[test]
+    fn exposed_blocks_lose_a_reference_like_dropped_ones() {
+        let blocks = Extent::new(BlockNo(100), 4);
+        for (pool, left) in
+            [(Pool::Add, 3), (Pool::DropRun, 2), (Pool::Drop, 1), (Pool::Exposed, 1)]
+        {
+            let mut counts = Counts::default();
+            counts.add(blocks, 2);
+            counts.apply(PoolPart { pool, start: 100, count: 4, birth: Era(0) });
+            assert_eq!(Vec::from_iter(counts.at_least(1)), [(blocks, left)], "{pool:?}");
+        }
     }
 }

@@ -34,7 +34,7 @@ use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::health_block::StoredHealth;
-use outrider_core::format::records::{ManifestEntry, ManifestKey};
+use outrider_core::format::records::{ManifestEntry, ManifestKey, Pool};
 use outrider_core::format::replica::CountersRecord;
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
@@ -324,6 +324,9 @@ impl Search {
         for part in replayed.references {
             in_use.insert(part.extent());
             references.apply(part);
+            if part.pool == Pool::Exposed {
+                claimed.insert(part.extent());
+            }
         }
         let are_counts_known = holdings.has_all_references && !self.is_outdated;
         let mut next = holdings.next;

@@ -1,5 +1,6 @@
 //! The snapshots that a volume keeps for a replica: their creation, hold and deletion.
 
+use super::create::Timeouts;
 use super::requests::Snapshots;
 use crate::admin::snapshots::is_ready;
 use crate::failure::Failure;
@@ -7,6 +8,10 @@ use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot, SnapshotName};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
 use std::path::Path;
+use std::time::Duration;
+
+/// A replica gives up on a source that is silent for 5 minutes, and would then not learn why.
+const RELOCATION_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Creates a private snapshot. Writers pause for at most `timeout_s` in each attempt.
 pub(crate) fn create(
@@ -15,7 +20,8 @@ pub(crate) fn create(
     timeout_s: u32,
 ) -> Result<(), Failure> {
     let mut snapshots = Snapshots::open(path)?;
-    if !super::create::create(&mut snapshots, (name, token), &[], true, timeout_s)? {
+    let timeouts = Timeouts { pause_s: timeout_s, relocation: RELOCATION_TIMEOUT };
+    if !super::create::create(&mut snapshots, (name, token), &[], true, timeouts)? {
         return Err(Failure::new(format!("the snapshot {name:?} exists already")));
     }
     Ok(())

@@ -35,6 +35,11 @@ impl Status {
         self.features.iter().any(|feature| feature == name)
     }
 
+    /// Whether overwrites are marked, which makes the late writes of an evicted client harmless.
+    pub(super) fn has_marks(&self) -> bool {
+        self.has_feature("checksums") && self.has_feature("overwrite-checksums")
+    }
+
     pub(super) fn connected_mounts(&self) -> impl Iterator<Item = &Client> {
         self.leader.iter().flat_map(|leader| &leader.mounts).filter(|mount| mount.connected)
     }

@@ -167,6 +167,27 @@ fn device_without_a_timeout_is_a_warning_without_fencing() {
 }
 
 #[test]
+fn missing_fencing_is_no_risk_with_overwrite_checksums() {
+    let mut report = status(&Value::Null);
+    report["features"] = json!(["checksums", "overwrite-checksums"]);
+    for (seconds, is_bounded, expected) in
+        [(Some(180), true, "ok"), (Some(180), false, "note"), (None, false, "note")]
+    {
+        let remarks = volume::check(&Facts {
+            status: Ok(report.clone()),
+            write_delay: Some(WriteDelay {
+                timeouts: seconds.map(Duration::from_secs),
+                is_bounded,
+            }),
+            fencing_programs: vec![FencingProgram::None],
+            ..facts()
+        });
+        assert_eq!(["fencing", "io-timeout"].map(|it| levels(&remarks, it)), ["note", expected]);
+        assert!(remarks.iter().all(|it| !it.value("").to_string().contains("newer data")));
+    }
+}
+
+#[test]
 fn old_leader_and_cloned_hosts_are_found() {
     let mounts = ["1", "2"].map(|boot| {
         json!({

@@ -12,6 +12,10 @@ use outrider_hosted::sys::escape::plain;
 use outrider_util::command;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// What fencing still saves on a volume whose late writes are harmless.
+const COST_WITHOUT_FENCE: &str = "Until a dead host reboots or is confirmed as fenced, it keeps \
+    some space, and the data that it was overwriting must be copied.";
+
 /// The remarks on one volume.
 pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     if facts.is_replica {
@@ -163,21 +167,27 @@ fn fencing(facts: &Facts, status: &Status) -> Remark {
     let elsewhere = "Run this command as root on each host with a server. The server image has \
              no fencing program, and needs reservations.";
     if reservations.setting == "on" {
-        reservations_on(device, &reservations)
+        reservations_on(device, &reservations, status)
     } else if programs.contains(&FencingProgram::None) {
-        let finding = "Reservations are off, and a server on this host has no fencing program. A \
-             late write of an evicted host can overwrite newer data.";
+        let (level, consequence) = match status.has_marks() {
+            true => (Level::Note, COST_WITHOUT_FENCE),
+            false => (Level::Warning, "A late write of an evicted host can overwrite newer data."),
+        };
+        let finding = format!(
+            "Reservations are off, and a server on this host has no fencing program. {consequence}"
+        );
         let remedy = match reservations.supported {
             true => format!("Run `{on}`.", on = command!("outrider reserve on {}", device)),
             false => "Start each server with `--fence PROGRAM`, since this device has no \
              reservations. A volume that only one host uses needs neither."
                 .to_owned(),
         };
-        Level::Warning.remark("fencing", finding, &remedy)
+        level.remark("fencing", &finding, &remedy)
     } else if programs.is_empty() {
         let finding = "Reservations are off, and no server was found on this host. Unless each \
              server has a fencing program, an evicted host is not fenced.";
-        Level::Unknown.remark("fencing", finding, elsewhere)
+        let level = if status.has_marks() { Level::Note } else { Level::Unknown };
+        level.remark("fencing", finding, elsewhere)
     } else if programs.len() < status.slots_running.len() {
         let finding = "This host has a fencing program. The other servers need one too.";
         Level::Note.remark("fencing", finding, elsewhere)
@@ -186,7 +196,7 @@ fn fencing(facts: &Facts, status: &Status) -> Remark {
     }
 }
 
-fn reservations_on(device: &str, reservations: &Reservations) -> Remark {
+fn reservations_on(device: &str, reservations: &Reservations, status: &Status) -> Remark {
     if reservations.registered != Some(true) {
         let finding = "Reservations are on, but this host is not registered, so it can neither \
              write nor preempt.";
@@ -196,13 +206,19 @@ fn reservations_on(device: &str, reservations: &Reservations) -> Remark {
         );
         Level::Warning.remark("fencing", finding, &remedy)
     } else if !reservations.tested {
-        let finding = "Reservations are on, but no test has shown that the device can preempt a \
-             host. Some cloud disks cannot, and the files of a dead host then wait.";
+        let consequence = match status.has_marks() {
+            true => "a dead host then keeps some space",
+            false => "the files of a dead host then wait",
+        };
+        let finding = format!(
+            "Reservations are on, but no test has shown that the device can preempt a host. Some \
+             cloud disks cannot, and {consequence}."
+        );
         let remedy = format!(
             "Mount the volume on a second host, and run `{test}`.",
             test = command!("outrider reserve test {}", device)
         );
-        Level::Warning.remark("fencing", finding, &remedy)
+        Level::Warning.remark("fencing", &finding, &remedy)
     } else if reservations.persists == Some(false) {
         let finding = "Reservations are on, but the device forgets them when it loses power. A \
              preempted host can then write for 10 s.";
@@ -220,12 +236,22 @@ fn io_timeout(facts: &Facts, status: &Status, fencing: Level) -> Remark {
     let is_set = setting.is_ok_and(|it| it != ClusterLimits::standard().io_lifetime_ms.get());
     let finding = match facts.write_delay {
         None => return Remark::ok("io-timeout", "The volume is a file, which has no I/O timeout."),
+        Some(WriteDelay { is_bounded: true, .. }) if is_finite && status.has_marks() => {
+            return Remark::ok("io-timeout", "Late writes are harmless, so no timeout is needed.");
+        }
         Some(WriteDelay { is_bounded: true, .. }) if is_finite => {
             let finding = format!(
-                "The device fails a write within {seconds} s. A server image, or multipath \
-             that queues without a path, needs that time set by --io-lifetime-ms."
+                "The device fails a write within {seconds} s. A server image needs that time set \
+                 by --io-lifetime-ms."
             );
             return Remark::ok("io-timeout", &finding);
+        }
+        Some(_) if status.has_marks() => {
+            let finding = "The device may hold a write for any time. That is harmless, unless its \
+                 host is wrongly confirmed as fenced.";
+            let remedy = "Run `outrider fenced` only for a host that is off, has rebooted, or has \
+                 lost the device.";
+            return Level::Note.remark("io-timeout", finding, remedy);
         }
         Some(WriteDelay { timeouts: Some(_), .. })
             if !is_set && status.has_feature("declarations") || !is_finite =>
@@ -239,8 +265,9 @@ fn io_timeout(facts: &Facts, status: &Status, fencing: Level) -> Remark {
              within {seconds} s."
         ),
     };
-    let remedy = "Use fencing. If the storage has a limit, stop all mounts and servers, and \
-             run `outrider tune --io-lifetime-ms MS DEVICE`.";
+    let remedy = "Run `outrider enable overwrite-checksums MOUNT`, or use fencing. If the storage \
+             has a limit, stop all mounts and servers, and run `outrider tune --io-lifetime-ms MS \
+             DEVICE`.";
     let is_exposed = matches!(fencing, Level::Warning | Level::Error) && !(is_set && is_finite);
     let level = if is_exposed { Level::Warning } else { Level::Note };
     level.remark("io-timeout", &finding, remedy)
@@ -291,7 +318,7 @@ fn checksums(status: &Status) -> Remark {
             return Remark::ok("checksums", "All file data gets checksums.");
         }
         let finding = "The volume lacks the feature overwrite-checksums, so overwrites are slow, \
-                       and their data has no checksums.";
+                       their data has no checksums, and a failed host's late writes can do harm.";
         let remedy = "Upgrade all nodes, and run `outrider enable overwrite-checksums MOUNT`.";
         return Level::Warning.remark("checksums", finding, remedy);
     }

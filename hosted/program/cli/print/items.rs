@@ -290,7 +290,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
             let file = FileExtent::parse(*last, bytes)?;
             let (kind, at) = match file.mapping {
                 Mapping::Data(Written { at, .. }) => ("data", Some(at.0)),
-                Mapping::Reserved(at) => ("reserved", Some(at.0)),
+                Mapping::Reserved(at, _) => ("reserved", Some(at.0)),
                 Mapping::Offline => ("offline", None),
                 Mapping::OfflineReserved(at) => ("offline-reserved", Some(at.0)),
             };
@@ -298,7 +298,8 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "ino": ino.0, "first": file.first().0, "blocks": file.len,
                 "mapping": kind, "blkno": at,
                 "cloned": matches!(file.mapping, Mapping::Data(written) if written.is_cloned),
-                "birth": if let Mapping::Data(it) = file.mapping { Some(it.birth.0) } else { None },
+                "birth": matches!(file.mapping, Mapping::Data(_) | Mapping::Reserved(..))
+                    .then_some(file.mapping.birth().0),
             })
         }
     })

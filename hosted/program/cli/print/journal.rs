@@ -26,9 +26,12 @@ pub(super) fn details(journal: &Journal) -> Value {
     value
 }
 
-/// The additions and drops of references in a list, in their order.
+/// The additions and drops of references in a list, and its exposed blocks, in their order.
 pub(super) fn references(parts: PoolParts<'_>) -> Value {
     let show = |part: PoolPart| {
+        if part.pool == Pool::Exposed {
+            return format!("quarantine {}+{} era {}", part.start, part.count, part.birth);
+        }
         let verb = if part.pool == Pool::Add { "add" } else { "drop" };
         let run = if part.pool == Pool::DropRun { " run" } else { "" };
         let birth = if part.birth.0 > 0 { format!(" birth {}", part.birth) } else { String::new() };
@@ -52,4 +55,20 @@ fn show_entry(entry: &JournalEntry<'_>) -> Value {
         "freed": parts(entry.freed, Pool::Data),
         "references": references(entry.freed),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Pool, PoolPart, PoolParts, json, references};
+    use outrider_core::format::snapshots::Era;
+    use outrider_core::format::wire::message::PoolPartRecord;
+
+    #[test]
+    fn exposed_blocks_are_told_from_drops() {
+        let part =
+            |pool| PoolPartRecord::new(PoolPart { pool, start: 70, count: 2, birth: Era(3) });
+        let parts = [Pool::Drop, Pool::Exposed].map(part);
+        let shown = references(PoolParts::new(&parts).unwrap());
+        assert_eq!(shown, json!(["drop 70+2 birth 3", "quarantine 70+2 era 3"]));
+    }
 }

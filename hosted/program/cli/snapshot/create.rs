@@ -1,7 +1,7 @@
 //! `outrider snapshot create`, and the choice of the directories that show a snapshot.
 
 use super::names::Named;
-use crate::admin::snapshots::create::{create, is_live, live_directory};
+use crate::admin::snapshots::create::{Timeouts, create, is_live, live_directory};
 use crate::admin::snapshots::requests::Snapshots;
 use crate::cli::freeze::parse_timeout;
 use crate::failure::Failure;
@@ -44,7 +44,8 @@ impl Options {
         let (mut snapshots, name) = named.open()?;
         let views = self.views(&snapshots, Err)?;
         let token = u64::from_le_bytes(random()?);
-        if !create(&mut snapshots, (name, token), &views, !self.public, self.timeout)? {
+        let timeouts = Timeouts { pause_s: self.timeout, relocation: Duration::MAX };
+        if !create(&mut snapshots, (name, token), &views, !self.public, timeouts)? {
             return Err(Failure::new(format!(
                 "the snapshot {name:?} exists already; choose another name, or delete it"
             )));

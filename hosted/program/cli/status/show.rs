@@ -69,7 +69,11 @@ pub(super) fn page(
     }
     if volume.has_checksums() && !volume.has_marks() {
         let enable = command!("outrider enable overwrite-checksums {}", path);
-        let _ = writeln!(text, "Overwritten data has no checksums until you run {enable}");
+        let _ = writeln!(
+            text,
+            "Overwritten data has no checksums, and a failed host's late writes can do harm, until \
+             you run {enable}"
+        );
     }
     if volume.needs_conversion() {
         let advice = features::unconverted(Path::new(observations.device)).what;

@@ -1,4 +1,7 @@
 //! The I/O lifetime: how long a write of an unfenced client may still reach the device.
+//!
+//! On a volume with marks, it applies only to a client that was mounted before that feature, and is
+//! evicted before it has begun to mark.
 
 use crate::volume::exclusive::holders::device_number;
 use outrider_core::format::quorum::Slot;

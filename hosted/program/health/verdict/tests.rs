@@ -49,7 +49,7 @@ fn wait(waiter: u64, holder: u64, seconds: u32) -> LockWaitRecord {
 }
 
 /// The status of a half-full 1 GiB volume with two clients.
-pub(in crate::health) fn answer() -> LeaderStatus {
+pub(crate) fn answer() -> LeaderStatus {
     let status = Status {
         term: Term::new(3, 0),
         commit: CommitNo(9),
@@ -262,6 +262,26 @@ fn unresponsive_and_evicted_clients_are_reported() {
     answer.clients[0].fences_failed = 2.into();
     let words = ["1 MiB", "`outrider fenced /dev/sdb 4`", "program has failed 2 times"];
     assert_verdict(&of(&answer), State::Degraded, &words);
+}
+
+#[test]
+fn client_with_exposed_blocks_is_reported_without_a_risk() {
+    let reason = |flags, unfit_mib: u32| {
+        let mut answer = answer();
+        let client = &mut answer.clients[0];
+        client.standing = ClientLifecycle::Evicted as u8;
+        (client.flags, client.unfit_mib) = (ClientStatusRecord::EXPOSES | flags, unfit_mib.into());
+        of(&answer)
+    };
+
+    let plain = reason(0, 0);
+    assert_verdict(&plain, State::Degraded, &["not fenced", "quarantined", "files are usable"]);
+    assert!(plain.1.ends_with("`outrider fenced /dev/sdb 4`"), "{}", plain.1);
+    assert_eq!(reason(ClientStatusRecord::RELOCATED, 0), plain);
+
+    let words = ["`outrider fenced /dev/sdb 4`", "room for a copy of 2 GiB"];
+    assert_verdict(&reason(0, 2048), State::Degraded, &words);
+    assert_verdict(&reason(ClientStatusRecord::READ_IN_PLACE, 0), State::Degraded, &["in place"]);
 }
 
 const HEALTH: Health = Health {

@@ -17,7 +17,7 @@ use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, LengthKey, LoanKey, ManifestEntry,
-    ManifestKey, OpenSeq, Pool, list,
+    ManifestKey, OpenSeq, OwnerKind, Pool, QuarantineKey, list,
 };
 use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::Root;
@@ -342,6 +342,19 @@ impl Volume {
             Ok(())
         })?;
         Ok(first)
+    }
+
+    /// The number of blocks that are quarantined until evicted clients are fenced.
+    pub(crate) fn quarantined(&self, root: &Root) -> Result<u64, Failure> {
+        let mut blocks = 0u64;
+        self.each(root, Tree::Quarantine, &mut |key, value| {
+            let kind = OwnerKind::parse(whole::<QuarantineKey>(key)?.kind)?;
+            if matches!(kind, OwnerKind::Client | OwnerKind::Exposed) {
+                blocks = list(value)?.iter().map(Extent::len).fold(blocks, u64::saturating_add);
+            }
+            Ok(())
+        })?;
+        Ok(blocks)
     }
 
     /// The number of data blocks that are lent to clients and unused.

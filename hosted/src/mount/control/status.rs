@@ -356,6 +356,7 @@ impl RequestStats {
             loans,
             declarations,
             awaiting_fence,
+            blocks_relocated,
             roots,
             statfs,
             orphan_questions,
@@ -410,6 +411,7 @@ impl RequestStats {
             ("files_lost", rejoin.files_lost),
             ("locks_lost", rejoin.locks_lost),
             ("changes_refused", rejoin.changes_refused),
+            ("blocks_relocated", blocks_relocated),
             ("blocks_discarded", blocks_discarded),
             ("discards_failed", discards_failed),
         ] {

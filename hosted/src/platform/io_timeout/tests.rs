@@ -1,10 +1,10 @@
 //! Tests on a sysfs tree that was captured from a guest.
 
-use super::{INFINITE, WriteDelay, max_write_delay};
-use std::fs;
+use super::{INFINITE, OnFailure, WriteDelay, device_delay, device_dir, judge_targets};
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fs, io};
 
 const VIRTIO_BLK: &str = "254:0";
 const VIRTIO_SCSI: &str = "8:0";
@@ -40,8 +40,17 @@ impl Sysfs {
     fn delay(&self, number: &str) -> WriteDelay {
         let (major, minor) = number.split_once(':').unwrap();
         let device = rustix::fs::makedev(major.parse().unwrap(), minor.parse().unwrap());
-        max_write_delay(self.0.path(), device)
+        device_delay(self.0.path(), &device_dir(self.0.path(), device), &read_table)
     }
+}
+
+/// A map is named after its targets, and `queueing` is a multipath map that queues.
+fn read_table(map: &str) -> io::Result<OnFailure> {
+    if map == "denied" {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let kinds = Vec::from_iter(map.split('+').map(|it| it.replace("queueing", "multipath")));
+    judge_targets(&kinds, || Ok(map == "queueing"))
 }
 
 fn bounded(seconds: u64) -> WriteDelay {
@@ -55,7 +64,7 @@ fn unbounded(seconds: u64) -> WriteDelay {
 #[test]
 fn delays_of_captured_devices() {
     let sysfs = Sysfs::captured();
-    assert_eq!(sysfs.delay(ISCSI), bounded(300));
+    assert_eq!(sysfs.delay(ISCSI), bounded(660));
     assert_eq!(sysfs.delay(NVME_PCI), bounded(180));
     assert_eq!(sysfs.delay(NVME_TCP), bounded(780));
     assert_eq!(sysfs.delay(VIRTIO_SCSI), unbounded(180));
@@ -68,7 +77,7 @@ fn delays_of_captured_devices() {
 fn delay_follows_scsi_settings() {
     let sysfs = Sysfs::captured();
     sysfs.add("dev/block/8:16/device/scsi_disk/1:0:0:0/max_retries = 1");
-    assert_eq!(sysfs.delay(ISCSI), bounded(180));
+    assert_eq!(sysfs.delay(ISCSI), bounded(300));
     sysfs.add("class/iscsi_session/session1/recovery_tmo = -1");
     assert_eq!(sysfs.delay(ISCSI).timeouts, Some(INFINITE));
     sysfs.add("class/iscsi_session/session1/recovery_tmo = 5");
@@ -94,7 +103,7 @@ fn delay_follows_nvme_settings_and_the_slowest_path() {
 fn partitions_stacked_devices_and_fibre_channel() {
     let sysfs = Sysfs::captured();
     sysfs.add("dev/block/8:16/sdb1/partition = 1\ndev/block/8:17 -> 8:16/sdb1");
-    assert_eq!(sysfs.delay("8:17"), bounded(300));
+    assert_eq!(sysfs.delay("8:17"), bounded(660));
 
     sysfs.add(
         "devices/host3/rport-3:0-1/target3:0:1/3:0:1:0/block/sdc/queue/io_timeout = 30000\n\
@@ -107,11 +116,40 @@ fn partitions_stacked_devices_and_fibre_channel() {
     assert_eq!(sysfs.delay("8:32"), bounded(185));
 
     sysfs.add("dev/block/147:0/slaves/sdb -> ../../8:16");
-    assert_eq!(sysfs.delay("147:0"), unbounded(300), "an unknown layer passes on no bound");
+    assert_eq!(sysfs.delay("147:0"), unbounded(660), "an unknown layer passes on no bound");
 
-    sysfs.add("dev/block/253:0/dm/name = paths");
+    sysfs.add("dev/block/253:0/dm/name = linear+striped");
     sysfs.add("dev/block/253:0/slaves/sdb -> ../../8:16\ndev/block/253:0/slaves/sdc -> ../../8:32");
-    assert_eq!(sysfs.delay("253:0"), bounded(300));
+    assert_eq!(sysfs.delay("253:0"), bounded(660));
     sysfs.add("dev/block/253:0/slaves/vda -> ../../254:0");
-    assert_eq!(sysfs.delay("253:0"), unbounded(300));
+    assert_eq!(sysfs.delay("253:0"), unbounded(660));
+}
+
+#[test]
+fn map_is_bounded_only_if_its_table_shows_that_it_fails_requests() {
+    let sysfs = Sysfs::captured();
+    sysfs.add(
+        "dev/block/253:0/slaves/sdb -> ../../8:16\n\
+         dev/block/253:0/slaves/nvme0n1 -> ../../259:1\n\
+         dev/block/253:1/dm/name = crypt\n\
+         dev/block/253:1/slaves/dm-0 -> ../../253:0",
+    );
+    for (map, expected) in [
+        ("linear", bounded(660)),
+        ("multipath", bounded(660 + 180)),
+        ("queueing", unbounded(660)),
+        ("denied", unbounded(660)),
+        ("linear+thin", unbounded(660)),
+    ] {
+        sysfs.add(&format!("dev/block/253:0/dm/name = {map}"));
+        assert_eq!(sysfs.delay("253:0"), expected, "{map}");
+        assert_eq!(sysfs.delay("253:1"), expected, "LUKS on {map}");
+    }
+}
+
+#[test]
+fn nvme_multipath_with_ana_is_unbounded() {
+    let sysfs = Sysfs::captured();
+    sysfs.add("dev/block/259:4/device/nvme2/nvme2c2n1/ana_state = optimized");
+    assert_eq!(sysfs.delay(NVME_TCP), unbounded(780));
 }

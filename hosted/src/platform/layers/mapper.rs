@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A table can have a key. It is read only for an offset, and its copies are then overwritten.
+//! * A table can have a key. It is read only for an offset or for multipath, and its copies are
+//!   then overwritten.
 #![expect(unsafe_code, reason = "the libraries for this ioctl link libdevmapper or libudev")]
 
 use nix::libc::{Ioctl, ioctl};
@@ -36,8 +37,15 @@ const PARAMETERS: usize = 40;
 const BUFFER_BYTES: usize = 1 << 18;
 
 /// The kind of each target of a map.
-pub(super) fn kinds(name: &str) -> io::Result<Vec<String>> {
+pub(in crate::platform) fn kinds(name: &str) -> io::Result<Vec<String>> {
     each_target(name, NO_FLUSH, |kind, _| kind.to_owned())
+}
+
+/// Whether a multipath map keeps its requests while it has no path.
+pub(in crate::platform) fn queues_without_path(name: &str) -> io::Result<bool> {
+    let queues =
+        |_: &str, parameters: &str| parameters.split(' ').any(|it| it == "queue_if_no_path");
+    Ok(each_target(name, TABLE | SECURE, queues)?.contains(&true))
 }
 
 /// The sector at which a dm-crypt map begins on the device below it.

@@ -52,7 +52,7 @@ impl Sums {
                 add(&mut self.offline);
                 add(&mut self.reserved);
             }
-            Mapping::Reserved(_) => return add(&mut self.reserved),
+            Mapping::Reserved(..) => return add(&mut self.reserved),
         }
         self.data_end = self.data_end.max(extent.last.0 + 1);
     }
@@ -74,7 +74,7 @@ pub(super) fn has_foreign_data(extent: &FileExtent, not_data: Option<&BlockMap>)
 fn slice(extent: &FileExtent, skip: u64, len: u64) -> FileExtent {
     let mapping = match extent.mapping {
         Mapping::Data(at) => Mapping::Data(at.plus(skip)),
-        Mapping::Reserved(at) => Mapping::Reserved(at.plus(skip)),
+        Mapping::Reserved(at, birth) => Mapping::Reserved(at.plus(skip), birth),
         Mapping::OfflineReserved(at) => Mapping::OfflineReserved(at.plus(skip)),
         Mapping::Offline => Mapping::Offline,
     };
@@ -150,7 +150,7 @@ impl File {
     fn keep_without_blocks(&mut self, extent: FileExtent) {
         match extent.mapping {
             Mapping::Data(_) => self.has_lost_data = true,
-            Mapping::Reserved(_) => {}
+            Mapping::Reserved(..) => {}
             Mapping::Offline | Mapping::OfflineReserved(_) => {
                 self.kept.insert(extent.last.0, FileExtent { mapping: Mapping::Offline, ..extent });
             }
@@ -201,7 +201,7 @@ impl File {
     ) {
         for mut extent in self.uncertain.clone() {
             match extent.mapping {
-                Mapping::Reserved(_) => continue,
+                Mapping::Reserved(..) => continue,
                 Mapping::OfflineReserved(_) => extent.mapping = Mapping::Offline,
                 Mapping::Data(_) | Mapping::Offline => {}
             }
@@ -393,4 +393,18 @@ fn write(work: &mut Work<'_>, file: &File) -> Result<(), Error> {
         work.view.set(Key::extent(file.ino, extent.last), Some(extent.emit().as_bytes()))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FileBlock, FileExtent, Mapping, slice};
+    use outrider_core::format::BlockNo;
+    use outrider_core::format::snapshots::Era;
+
+    #[test]
+    fn part_of_a_reservation_keeps_its_birth() {
+        let mapping = Mapping::Reserved(BlockNo(100), Era(7));
+        let part = slice(&FileExtent { last: FileBlock(9), len: 10, mapping }, 4, 2);
+        assert_eq!(part.mapping, Mapping::Reserved(BlockNo(104), Era(7)));
+    }
 }

@@ -17,7 +17,7 @@ use crate::admin::archiver;
 use crate::admin::leader_status::troubles;
 use crate::admin::long_extents::{self, Shortage};
 use crate::admin::pin::RootPin;
-use crate::admin::snapshots::create::create;
+use crate::admin::snapshots::create::{Timeouts, create};
 use crate::admin::snapshots::holds::{expire, say};
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
@@ -36,6 +36,8 @@ use std::time::Duration;
 const SKEW_MAX_S: i64 = 300;
 /// The time between the two measurements, in which the space of deleted files returns.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A run must store its outcome and delete what has expired, before its unit ends it at 30 minutes.
+const RELOCATION_TIMEOUT: Duration = Duration::from_mins(20);
 /// Mounts report failed calls for less than this, so later reports are newer than a deletion.
 const REPORT_AGE_MAX_S: u64 = 120;
 /// The most of those reports that are fetched.
@@ -158,7 +160,10 @@ impl<'a> Run<'a> {
                         (name, self.token),
                         &self.views,
                         self.rules.is_private,
-                        self.request.timeout_s,
+                        Timeouts {
+                            pause_s: self.request.timeout_s,
+                            relocation: RELOCATION_TIMEOUT,
+                        },
                     )?;
                     return if is_new { say("created", name) } else { Ok(()) };
                 }

@@ -107,7 +107,7 @@ impl Items {
         let distance = match extent.mapping {
             Mapping::Data(data) => Some(data.at.0.wrapping_sub(blocks.start)),
             Mapping::Offline | Mapping::OfflineReserved(_) => None,
-            Mapping::Reserved(_) => return,
+            Mapping::Reserved(..) => return,
         };
 
         // Neighbours are merged, so that it does not matter where extents are split.

@@ -15,6 +15,7 @@ use outrider_core::format::account::{Account, QuotaKey};
 use outrider_core::format::item::{FileKind, Mapping};
 use outrider_core::format::key::{FsKind, IndexKind, Key, KeyRange};
 use outrider_core::format::quota::Limits;
+use outrider_core::format::snapshots::Era;
 use zerocopy::IntoBytes;
 
 #[test]
@@ -256,7 +257,7 @@ fn uncertain_extent_yields_to_certain_owners_and_is_private() {
 #[test]
 fn block_count_proves_uncertain_extents_outdated() {
     let (mut volume, _, file) = sample();
-    volume.put_extent(file, 2, 1, Mapping::Reserved(blocks(3000, 1).start()));
+    volume.put_extent(file, 2, 1, Mapping::Reserved(blocks(3000, 1).start(), Era(0)));
     volume.commit();
     volume.truncate(file);
     volume.write(file, 5, blocks(2000, 1));
