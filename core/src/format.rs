@@ -22,6 +22,7 @@ pub mod block;
 pub mod btree;
 pub mod checksums;
 pub mod counter;
+pub mod exposure;
 pub mod extent;
 pub mod extents;
 pub mod features;

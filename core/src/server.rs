@@ -55,6 +55,7 @@ mod locks;
 mod log;
 mod net;
 mod registration;
+mod relocations;
 mod request;
 mod settings;
 mod slot_copies;
@@ -109,6 +110,7 @@ use net::listener::Listener;
 use net::reach_probes::ReachProbes;
 use outrider_hal::{Instant, StreamId};
 use registration::{RegistrationCheck, reservation_mode};
+use relocations::Relocations;
 use request::Requests;
 use request::handovers::Handovers;
 use request::recall_space::Recalls;
@@ -179,6 +181,7 @@ pub struct Server<'m> {
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
     freeze: Freeze,
+    relocations: Relocations,
     snapshots: Snapshots<'m>,
     recalls: Recalls,
     handovers: Handovers,
@@ -273,6 +276,7 @@ impl<'m> Server<'m> {
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
             freeze: Freeze::new(),
+            relocations: Relocations::default(),
             snapshots: Snapshots::carve(arena)?,
             recalls: Recalls::default(),
             handovers: Handovers::default(),
@@ -499,6 +503,7 @@ impl<'m> Server<'m> {
                 requests,
                 clients,
                 freeze,
+                relocations: &mut self.relocations,
                 claims,
                 voter,
                 log,
@@ -524,8 +529,12 @@ impl<'m> Server<'m> {
             self.preempts.step(now, voter, clients);
             clients.send_limits_notices(commits);
             let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
-            next |= locks.step_cluster_locks(now, &forwarder, commits, clients, log);
+            next |= locks.step_cluster_locks(now, volume, &forwarder, commits, clients, log);
             next |= locks.step_file_locks(clients);
+            if !self.relocations.is_idle() {
+                let space = self.statfs();
+                next |= self.relocations.step(now, &space, &mut self.clients);
+            }
         }
         // Moves the answers into the send buffers.
         self.clients.sessions.step(now);

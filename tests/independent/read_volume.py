@@ -18,6 +18,7 @@ sys.dont_write_bytecode = True
 from data_sums import ALL_ONES, parse_checksums, parse_mark, verify_units  # noqa: E402
 from errors import Wrong, demand  # noqa: E402
 from hashes import MASK, crc32c, siphash  # noqa: E402
+from inodes import ALLOCATED, COUNTED, DIRECTORY, REGULAR, SYMLINK, Inode  # noqa: E402
 
 BLOCK = 4096
 FIRST = 256
@@ -317,6 +318,10 @@ class Volume:
             demand(len(key) == 12 and value, "a list of references")
             for start, blocks, pool in struct.iter_unpack("<QII", value):
                 birth, pool = divmod(pool, 256)
+                queued += 1
+                if pool == 11:
+                    self.claim(start, blocks, "exposed")
+                    continue
                 demand(pool in (9, 10) or (pool, birth) == (8, 0), "a reference's pool")
                 is_revival = pool == 8 and self.era
                 for blkno in range(start, min(start + blocks, self.blocks)):
@@ -324,7 +329,6 @@ class Volume:
                 if pool != 8:
                     self.protect(start, blocks, birth, self.era)
                 self.refer(start, blocks, 1 if pool == 8 else -1)
-                queued += 1
         demand((queued, saved & MASK, held) == root["sharing"], "the root's totals of sharing")
 
     def claim_cloned(self, start, blocks, owner):
@@ -353,7 +357,8 @@ class Volume:
 
     def read_snapshots(self, root, live_runs):
         """The paths of each ready snapshot. Comes after the live files."""
-        demand(not self.era or (self.features | root["features"]) & 1 << 15, "root: an era")
+        has_eras = (self.features | root["features"]) & (1 << 15 | 1 << 20)
+        demand(has_eras or not self.era, "root: an era")
         self.read_manifest(root["trees"]["working"], 12)
         orders = {(run["run"], run["blkno"]): run["order"] for run in live_runs}
         trees, horizon, newest_blocks, end = {}, 0, 0, 1 << 49
@@ -492,40 +497,10 @@ class Volume:
 
 # Interpretation of items.
 
-KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o120000: 5, 0o140000: 6}
-DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN, CLONED = 1, 2, 4
-SEALED, COUNTED, ALLOCATED = 16, 32, 256
 CHECKSUMS = 64
 USER, GROUP, PROJECT = 1, 2, 3
 TAGS = (b"hide", b"srch", b"indx", b"totl")
-
-
-class Inode:
-    def __init__(self, ino, value):
-        demand(len(value) in (144, 148, 152), f"inode {ino}: size")
-        self.project = int.from_bytes(value[144:148], "little")
-        self.sectors = int.from_bytes(value[148:], "little")
-        demand(len(value) == 144 or any(value[-4:]), f"inode {ino}: the last field")
-        (version, _, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
-         self.offline, self.next_pos, self.next_xattr, self.nlink, self.uid, self.gid, self.mode,
-         self.rdev, self.unwritten) = struct.unpack_from("<HHI8QIIIIII", value)
-        times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
-        self.atime, self.ctime, self.mtime, self.crtime = times
-        demand(version == 1 + (len(value) - 144) // 4, f"inode {ino}: version")
-        self.unit_shift, self.checksums, self.marked = value[3], {}, []
-        demand(value[2] <= 8 and self.unit_shift in (0, 12, 16), f"inode {ino}: checksum fields")
-        demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags < 512, f"inode {ino}: flags")
-        demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
-        self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
-        demand(self.kind == REGULAR or not self.flags & SEALED, f"inode {ino}: sealed")
-        demand(self.flags & SEALED or not (self.offline and self.size), f"inode {ino}: unsealed")
-        demand(self.rdev == 0 or self.kind in (1, 3), f"inode {ino}: rdev")
-        demand(self.size == 0 or self.kind in (DIRECTORY, REGULAR, SYMLINK), f"inode {ino}: size")
-        # The inode's items: extents by last block, parts by number, entries by position.
-        self.extents, self.target, self.xattrs, self.entries, self.by_name = [], [], {}, {}, {}
-        self.backs = []
 
 
 class Files:
@@ -673,7 +648,8 @@ class Files:
             demand(inode.kind == REGULAR, f"inode {ino}: an extent of no file")
             start, count, flags = struct.unpack_from("<QQB", value)
             birth, is_written = int.from_bytes(value[17:], "little"), not flags & ~CLONED
-            demand(len(value) == 17 or is_written and 0 < birth <= self.volume.era, f"{key}: birth")
+            has_birth = not flags & OFFLINE and 0 < birth <= self.volume.era
+            demand(len(value) == 17 or has_birth, f"{key}: birth")
             if is_written and self.snapshot:
                 self.volume.demand_protected(start, count, self.snapshot)
             elif is_written:

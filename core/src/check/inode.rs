@@ -289,13 +289,13 @@ impl InodeCheck {
                 self.data_end = end;
                 mapped(written.at, written.is_cloned, written.birth)
             }
-            Mapping::Reserved(at) => mapped(at, false, Era(0)),
+            Mapping::Reserved(at, birth) => mapped(at, false, birth),
             Mapping::Offline | Mapping::OfflineReserved(_) => {
                 self.offline = self.offline.saturating_add(file.len);
                 self.data_end = end;
                 match file.mapping {
                     Mapping::OfflineReserved(at) => mapped(at, false, Era(0)),
-                    Mapping::Data(_) | Mapping::Reserved(_) | Mapping::Offline => None,
+                    Mapping::Data(_) | Mapping::Reserved(..) | Mapping::Offline => None,
                 }
             }
         }

@@ -261,6 +261,9 @@ impl Records {
         };
         let number = ClientId(key.client.get());
         self.check_next(leaf, number.0, self.counters.client, context.log);
+        if let Some(record) = record {
+            self.check_next(leaf, record.era().0.into(), self.counters.era, context.log);
+        }
         if !context.clients.take_part(number, part, record, leaf) {
             context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);
         }
@@ -283,7 +286,7 @@ impl Records {
             before.filter(|(before, _)| (before.client, before.pool) == (key.client, key.pool));
         let (part, low) = before.map_or((0, 0), |(key, end)| (u32::from(key.part.get()) + 1, end));
         let ordered = match pool {
-            Pool::Add | Pool::Drop | Pool::DropRun => false,
+            Pool::Add | Pool::Drop | Pool::DropRun | Pool::Exposed => false,
             // The two lists are independent, and either may be absent.
             Pool::Compaction => key.part.get() < u16::from(AT_ONCE_MAX),
             Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal | Pool::Trim => {
@@ -300,7 +303,9 @@ impl Records {
             Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                 return self.claim_list(extents, Holder::Lent, context);
             }
-            Pool::Add | Pool::Drop | Pool::DropRun => return Err(Corruption::Value),
+            Pool::Add | Pool::Drop | Pool::DropRun | Pool::Exposed => {
+                return Err(Corruption::Value);
+            }
             Pool::Inodes => self.counters.ino,
             Pool::RunIds => self.counters.run,
         };
@@ -324,6 +329,12 @@ impl Records {
             }
             OwnerKind::Spare if *list(value)? == [Extent::new(BlockNo(owner), 1)] => {}
             OwnerKind::Spare => return Err(Corruption::Mismatch),
+            OwnerKind::Exposed => {
+                let first = list(value)?[0].start();
+                let (era, _) =
+                    key.exposed().filter(|it| it.1 == first).ok_or(Corruption::Mismatch)?;
+                self.check_next(leaf, era.0.into(), self.counters.era, context.log);
+            }
             OwnerKind::Client => {
                 if !context.clients.has(ClientId(owner)) {
                     context.log.put(Id::Client, Extent::new(leaf, 1), Problem::MISMATCH);
@@ -369,5 +380,5 @@ fn client_record(value: &[u8]) -> Result<&ClientRecord, Corruption> {
     if record.reserved != [0; 2] {
         return Err(Corruption::Reserved);
     }
-    if record.flags & !15 != 0 { Err(Corruption::Value) } else { Ok(record) }
+    if record.flags >= 2 * ClientRecord::RELOCATED { Err(Corruption::Value) } else { Ok(record) }
 }

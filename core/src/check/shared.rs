@@ -56,6 +56,8 @@ pub(super) struct Shared<'m> {
     /// The block after the last record of the table.
     table_end: BlockNo,
     queued_references: u64,
+    /// The queue has an addition or a drop.
+    has_counts: bool,
     saved_blocks: u64,
     held_blocks: u64,
 }
@@ -69,6 +71,7 @@ impl<'m> Shared<'m> {
             lacks_feature: false,
             table_end: BlockNo(0),
             queued_references: 0,
+            has_counts: false,
             saved_blocks: 0,
             held_blocks: 0,
         })
@@ -80,7 +83,7 @@ impl<'m> Shared<'m> {
         self.lacks_feature =
             !volume.has_clones() && !volume.with_settings(root.settings().as_ref()).has_clones();
         (self.table_end, self.queued_references, self.saved_blocks) = (BlockNo(0), 0, 0);
-        self.held_blocks = 0;
+        (self.held_blocks, self.has_counts) = (0, false);
     }
 
     fn region_blocks(&self) -> u64 {
@@ -106,6 +109,7 @@ impl<'m> Shared<'m> {
         for part in queued(list, self.volume_blocks)?.iter() {
             let extent = part.extent();
             self.queued_references += 1;
+            self.has_counts |= part.pool != Pool::Exposed;
             map.mark_counted(extent);
             self.weigh(extent, if part.pool == Pool::Add { 1 } else { -1 }, |it| &mut it.stored);
         }
@@ -154,7 +158,7 @@ impl<'m> Shared<'m> {
     /// Checks the root against both trees, which were read completely.
     pub(super) fn check_root(&mut self, root: &Root, log: &mut FindingQueue) {
         let (fields, at) = (root.fields(), Extent::new(root.blkno(), 1));
-        let has_trees = fields.references.height > 0 || fields.shared.height > 0;
+        let has_trees = self.has_counts || fields.shared.height > 0;
         if has_trees && core::mem::take(&mut self.lacks_feature) {
             log.put(Id::Feature, at, Problem::MISMATCH);
         }

@@ -19,7 +19,6 @@ use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping};
 use crate::format::key::{ItemKey, Key};
-use crate::format::records::Pool;
 use crate::format::references::{SharedExtent, queued};
 use crate::format::run::{Items, Value};
 
@@ -99,7 +98,7 @@ impl Check<'_> {
         let corrupt = |what| Error::Corrupt { blkno: leaf, what };
         if pass == Pass::Queue {
             for part in queued(value, blocks).map_err(corrupt)?.iter() {
-                if part.pool != Pool::Add && part.birth < era {
+                if part.pool.is_drop() && part.birth < era {
                     self.map.protect(part.extent());
                 }
             }

@@ -85,9 +85,11 @@ impl<'m> Snapshots<'m> {
     /// Checks the root against the records, which were read completely.
     pub(super) fn check_root(&self, volume: &Super, root: &Root, log: &mut FindingQueue) {
         let (fields, at) = (root.fields(), Extent::new(root.blkno(), 1));
-        let has_feature = volume.has_snapshots()
-            || volume.with_settings(root.settings().as_ref()).has_snapshots();
-        if !has_feature && (fields.era.get() > 0 || fields.working.height > 0) {
+        let current = volume.with_settings(root.settings().as_ref());
+        let has_snapshots = volume.has_snapshots() || current.has_snapshots();
+        let has_eras = has_snapshots || volume.has_marks() || current.has_marks();
+        let has_snapshot = fields.working.height > 0 || !self.all.is_empty();
+        if !has_eras && fields.era.get() > 0 || !has_snapshots && has_snapshot {
             log.put(Id::Feature, at, Problem::MISMATCH);
         }
         let holding = || self.all.iter().filter(|it| it.is_holding());

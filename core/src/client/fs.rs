@@ -56,6 +56,7 @@ mod data;
 mod declared;
 mod delete;
 mod disks;
+pub(super) mod exposed;
 mod last_transfers;
 mod locking;
 pub mod map;
@@ -116,6 +117,8 @@ use bad_data::Unreported;
 use changes::Changes;
 use checksums::Checksums;
 use declared::Declared;
+use exposed::Exposed;
+use exposed::relocation::Relocations;
 use last_transfers::LastTransfers;
 use marks::{KnownBadData, Marks};
 use outrider_hal::Instant;
@@ -143,6 +146,9 @@ pub const HOLDS_MAX: usize = 12;
 
 /// Maximum number of cache misses filled during one attempt. A further miss ends the attempt.
 const FILLS_PER_ATTEMPT: u32 = 4;
+
+/// The buffers for relocations follow the size of the mount's tables.
+const INODES_PER_COPY_BLOCK: u32 = 64;
 
 /// Sizes of the inode and handle tables.
 #[derive(Debug, Clone, Copy)]
@@ -239,6 +245,10 @@ pub enum Wait {
     Declared,
     /// The end of the wait for an evicted client that may still write the file.
     Fence,
+    /// The end of a relocation, or space for one.
+    Relocation,
+    /// The end of the task's copy.
+    Copy,
     /// Something that quotas need: a shard, a view, a recheck, a commit or an announcement.
     Account,
     /// The leader's list of snapshots.
@@ -312,8 +322,10 @@ pub struct Fs<'m> {
     pub(super) accounts: Accounts<'m>,
     /// The files that this client writes.
     pub(super) declared: Declared,
-    /// The files that evicted clients may still write.
+    /// The files that evicted clients may still write: anywhere, and in exposed blocks.
     pub(super) retained: Retained<'m>,
+    pub(super) exposed: Exposed,
+    pub(super) relocations: Relocations<'m>,
     /// The files whose cached blocks can outlast a grant.
     pub(super) unchanged: Unchanged<'m>,
     /// The files that must not be written before a sync.
@@ -352,6 +364,8 @@ impl<'m> Fs<'m> {
             accounts: Accounts::carve(arena, limits.inodes)?,
             declared: Declared::NEW,
             retained: Retained::carve(arena, locks)?,
+            exposed: Exposed::default(),
+            relocations: Relocations::carve(arena, limits.inodes / INODES_PER_COPY_BLOCK)?,
             unchanged: Unchanged::carve(arena, limits.inodes.saturating_mul(2))?,
             pending: Pending::default(),
             checksums: Checksums::carve(arena, limits.handles)?,
@@ -389,6 +403,7 @@ impl<'m> Fs<'m> {
             Purpose::FindDoubts(ino) => attempt.find_doubts(ino).map(|()| Reply::Empty),
             Purpose::Release(ino) => attempt.release_preallocation(ino).map(|()| Reply::Empty),
             Purpose::Prefetch(dir) => attempt.prefetch(dir).map(|()| Reply::Empty),
+            Purpose::Relocate => attempt.run_relocation().map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
         };
         mutant!(WaiterKeepsLock if matches!(result, Err(Stop::Fail(OpError::Offline(_)))) => {
@@ -396,6 +411,12 @@ impl<'m> Fs<'m> {
         });
         let result = match result {
             Ok(reply) => Ok(reply),
+            Err(Stop::Fail(OpError::NoSpace)) if Fs::awaits_space(cx, task, op) => {
+                self.end_task(cx, task);
+                task.restart_in_place();
+                self.relocations.requests.lacks_space = true;
+                return Step::Wait(Wait::Relocation);
+            }
             Err(Stop::Fail(error)) => Err(error),
             Err(Stop::Wait(wait)) => {
                 let has_lock = !task.held.is_empty() && task.waits.is_none();
@@ -418,6 +439,17 @@ impl<'m> Fs<'m> {
         Step::Done(result)
     }
 
+    /// Whether a call that has found no space waits for some. It does if only exposed blocks make
+    /// it need any, and no write-back or revoke can depend on it.
+    fn awaits_space(cx: &Context<'_, 'm>, task: &Task, op: &Op) -> bool {
+        let blocks_write_back = match op {
+            Op::Write { at, .. } => matches!(at, WriteAt::Mapped(_)),
+            Op::Setattr { ino, .. } => cx.locks.may_have_dirty_pages(&cx.locks.lock_of(*ino)),
+            _ => false,
+        };
+        task.exposure.lacks_space && !blocks_write_back && task.can_restart(op)
+    }
+
     /// Ends a task that has finished or has changed nothing, and releases all that it holds.
     pub fn end_task(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         self.drop_held_reply(task);
@@ -426,6 +458,9 @@ impl<'m> Fs<'m> {
         }
         if matches!(task.purpose, Purpose::Release(_) | Purpose::Scan(_)) {
             self.prealloc.on_ended();
+        }
+        if task.relocates() {
+            self.relocations.on_ended();
         }
         self.release_locks(cx, task);
     }
@@ -535,6 +570,7 @@ impl<'m> Fs<'m> {
     /// Takes over which write errors of an earlier mount have been reported, and its bad data.
     pub fn inherit(&mut self, earlier: &Fs<'_>) {
         self.table.inherit(&earlier.table);
+        self.relocations.blocks = earlier.relocations.blocks;
         self.checksums.inherit(&earlier.checksums);
         self.bad_data.clone_from(&earlier.bad_data);
         self.withheld.clone_from(&earlier.withheld);

@@ -790,9 +790,12 @@ impl<'m> Loans<'m> {
                 Pool::RunIds if start == 0 => Err(NotChanged::Overlaps),
                 Pool::RunIds => self.ids.add(extent),
                 Pool::Journal => self.accept_journal(extent, lent.next()),
-                Pool::Compaction | Pool::Trim | Pool::Add | Pool::Drop | Pool::DropRun => {
-                    Err(NotChanged::Overlaps)
-                }
+                Pool::Compaction
+                | Pool::Trim
+                | Pool::Add
+                | Pool::Drop
+                | Pool::DropRun
+                | Pool::Exposed => Err(NotChanged::Overlaps),
             };
             match added {
                 Ok(()) if matches!(pool, Pool::Data | Pool::Runs) => {

@@ -87,6 +87,7 @@ use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
 use quotas::Quotas;
 use reload::Reload;
+use relocations::Relocator;
 use reservation::Reservation;
 use scans::Scans;
 use serverless::LocalServer;
@@ -127,6 +128,7 @@ mod platform;
 mod quotas;
 mod refusal;
 mod reload;
+mod relocations;
 mod reservation;
 mod scans;
 mod serverless;
@@ -173,6 +175,7 @@ pub struct Mount<'m> {
     scans: Scans,
     quotas: Quotas,
     declarations: Declarations,
+    relocator: Relocator,
     compaction: Compaction,
     freeze: Freeze,
     snapshots: Snapshots,
@@ -230,6 +233,7 @@ impl<'m> Mount<'m> {
             scans: Scans::default(),
             quotas: Quotas::default(),
             declarations: Declarations::default(),
+            relocator: Relocator::default(),
             compaction: Compaction::default(),
             freeze: Freeze::default(),
             snapshots: Snapshots::default(),
@@ -334,6 +338,7 @@ impl<'m> Mount<'m> {
             && self.engine.journal.in_flight() == 0
             && !self.is_discarding()
             && self.engine.compactor.is_idle()
+            && self.engine.fs.relocations.copier.in_flight() == 0
     }
 
     fn conditions(&self) -> Conditions {
@@ -423,6 +428,7 @@ impl<'m> Mount<'m> {
         let mut next = prefetch::step(now, mount, &mut self.engine);
         next |= self.with_space(|space, cx| space.step(now, cx));
         let Mount { engine, link, orphans, commit, .. } = self;
+        next |= self.relocator.step(now, mount, engine, link);
         next |= self.compaction.step(now, mount, engine, link);
         next |= self.trimmer.step(now, mount, orphans, commit, engine, link);
         self.bad_blocks.collect(mount, engine);

@@ -45,7 +45,8 @@ pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
 /// [`INCOMPAT_SNAPSHOTS`], and a volume that has those without it gets it at its first hold.
 pub const INCOMPAT_SNAPSHOT_HOLDS: u64 = 1 << 19;
 /// Incompatible feature: overwritten data keeps checksums, because its regions are
-/// [marked](super::marks). It takes effect only with [`INCOMPAT_CHECKSUMS`].
+/// [marked](super::marks), and late writes hit only [exposed](super::exposure) blocks. It takes
+/// effect only with [`INCOMPAT_CHECKSUMS`].
 pub const INCOMPAT_OVERWRITE_CHECKSUMS: u64 = 1 << 20;
 
 /// The features without which a volume is not served. Adding them changes only the super block.

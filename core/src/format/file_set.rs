@@ -122,9 +122,15 @@ impl FileSet {
     }
 
     fn contains_range(&self, range: &FileRange) -> bool {
+        let own = self.range_from(Ino(range.last.get()));
+        own.is_some_and(|own| own.first.get() <= range.first.get())
+    }
+
+    /// The range that has this file, or else the next.
+    #[must_use]
+    pub fn range_from(&self, ino: Ino) -> Option<&FileRange> {
         let ranges = self.ranges().0;
-        let at = ranges.partition_point(|own| own.last.get() < range.last.get());
-        ranges.get(at).is_some_and(|own| own.first.get() <= range.first.get())
+        ranges.get(ranges.partition_point(|own| own.last.get() < ino.0))
     }
 
     /// Adds the files of a range. If the set is full, it also gains those of its smallest gap.

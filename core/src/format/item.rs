@@ -862,7 +862,8 @@ pub struct Written {
     /// Other extents may map them too. They are never written, and have
     /// [reference counts](super::references).
     pub is_cloned: bool,
-    /// No [snapshot](super::snapshots) up to this one maps them.
+    /// No [snapshot](super::snapshots) up to this era maps them, and no eviction up to it has
+    /// [exposed](super::exposure) them.
     pub birth: Era,
 }
 
@@ -879,10 +880,10 @@ impl Written {
         Written { at, is_cloned: true, birth: Era(0) }
     }
 
-    /// Blocks that are first written under this horizon.
+    /// Blocks that are first written in this era.
     #[must_use]
-    pub const fn new(at: BlockNo, horizon: Era) -> Written {
-        Written { at, is_cloned: false, birth: horizon }
+    pub const fn new(at: BlockNo, birth: Era) -> Written {
+        Written { at, is_cloned: false, birth }
     }
 
     /// Whether other extents or snapshots may map them, under this horizon.
@@ -903,8 +904,9 @@ impl Written {
 pub enum Mapping {
     /// The device blocks starting here hold the data.
     Data(Written),
-    /// The device blocks starting here are reserved and read as zeros.
-    Reserved(BlockNo),
+    /// The device blocks starting here are reserved and read as zeros. Their birth is the era of an
+    /// eviction that they have followed, or 0: see [`exposure`](super::exposure).
+    Reserved(BlockNo, Era),
     /// The data is only in an archive.
     Offline,
     /// The data is only in an archive; the device blocks starting here are reserved for it.
@@ -917,9 +919,18 @@ impl Mapping {
     pub const fn blkno(self) -> Option<BlockNo> {
         match self {
             Mapping::Data(Written { at, .. })
-            | Mapping::Reserved(at)
+            | Mapping::Reserved(at, _)
             | Mapping::OfflineReserved(at) => Some(at),
             Mapping::Offline => None,
+        }
+    }
+
+    /// The birth of its blocks.
+    #[must_use]
+    pub const fn birth(self) -> Era {
+        match self {
+            Mapping::Data(Written { birth, .. }) | Mapping::Reserved(_, birth) => birth,
+            Mapping::Offline | Mapping::OfflineReserved(_) => Era(0),
         }
     }
 
@@ -953,7 +964,7 @@ impl FileExtent {
         let (record, rest) =
             ExtentRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
         let birth = rest.try_into().map_or(Era(0), Era::from_bytes);
-        if !rest.is_empty() && (birth == Era(0) || record.flags & !EXTENT_CLONED != 0) {
+        if !rest.is_empty() && (birth == Era(0) || record.flags & EXTENT_OFFLINE != 0) {
             return Err(Corruption::Bounds);
         }
         let (map, len) = (record.map.get(), record.len.get());
@@ -966,7 +977,7 @@ impl FileExtent {
             (true, 0 | EXTENT_CLONED) => {
                 Mapping::Data(Written { at, is_cloned: record.flags != 0, birth })
             }
-            (true, EXTENT_UNWRITTEN) => Mapping::Reserved(at),
+            (true, EXTENT_UNWRITTEN) => Mapping::Reserved(at, birth),
             (false, EXTENT_OFFLINE) => Mapping::Offline,
             (true, flags) if flags == EXTENT_OFFLINE | EXTENT_UNWRITTEN => {
                 Mapping::OfflineReserved(at)
@@ -983,13 +994,13 @@ impl FileExtent {
             Mapping::Data(Written { at, is_cloned, .. }) => {
                 (at, if is_cloned { EXTENT_CLONED } else { 0 })
             }
-            Mapping::Reserved(at) => (at, EXTENT_UNWRITTEN),
+            Mapping::Reserved(at, _) => (at, EXTENT_UNWRITTEN),
             Mapping::Offline => (BlockNo(0), EXTENT_OFFLINE),
             Mapping::OfflineReserved(at) => (at, EXTENT_OFFLINE | EXTENT_UNWRITTEN),
         };
         let record = ExtentRecord { map: map.0.into(), len: self.len.into(), flags };
         let mut value = heapless::Vec::from_slice(record.as_bytes()).expect("it has room");
-        if let Mapping::Data(Written { birth: birth @ Era(1..), .. }) = self.mapping {
+        if let birth @ Era(1..) = self.mapping.birth() {
             value.extend(birth.to_bytes());
         }
         value

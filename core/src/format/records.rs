@@ -29,6 +29,7 @@ use super::extent::Extent;
 use super::key::KeyBytes;
 use super::parity::{Stripe, UNINDEXED_BLOCKS_MAX};
 use super::run::{INDEX_KEYS, SEGMENT_BLOCKS};
+use super::snapshots::Era;
 use super::{BlockNo, ClientId, RunId};
 use crate::error::Corruption;
 use crate::record;
@@ -113,7 +114,9 @@ record! {
         /// this record.
         nonce: [u8; 16],
         /// Host name for diagnostics: UTF-8, zero-padded.
-        name: [u8; 44],
+        name: [u8; 40],
+        /// With bit 4 of `flags`: the era that its eviction has begun, or 0.
+        eviction_era: U32,
         /// With the feature `snapshot-holds`: the era of the snapshot that the client has mounted,
         /// and holds until it is evicted; otherwise 0.
         snapshot: U32,
@@ -128,7 +131,9 @@ record! {
         /// A [`ClientState`].
         state: u8,
         /// Bit 0: mounted read-only. Bit 1: a voter. Bit 2: evicted, and the wait for its in-place
-        /// writes has ended. Bit 3: a preempt of its host's key fences it.
+        /// writes has ended. Bit 3: a preempt of its host's key fences it. Bit 4: it marks every
+        /// overwrite in place, and has a declaration. Bit 5: evicted, and no file has a written
+        /// block that it may still write.
         flags: u8,
         /// Size in blocks of the client's journal, which is its [`Pool::Journal`] loan; 0 if it has
         /// no journal or the journal was replayed.
@@ -178,9 +183,10 @@ record! {
     pub struct QuarantineKey [11] {
         /// The kind of owner that must be fenced first: an [`OwnerKind`].
         kind: u8,
-        /// The round, the client ID, or the address of the former spare.
+        /// The round, the client ID, or the address of the former spare. For exposed blocks: an era
+        /// in the upper 24 bits, and the list's first block divided by 65,536 in the others.
         owner: BigU64,
-        /// Index of the list for this owner.
+        /// Index of the list for this owner. For exposed blocks: the remainder of that division.
         part: BigU16,
     }
 }
@@ -238,13 +244,21 @@ pub enum Pool {
     Drop = 9,
     /// Only in the leader's queue: a run that has left the manifest.
     DropRun = 10,
+    /// Never lent: [exposed](super::exposure) blocks that have left their file.
+    Exposed = 11,
 }
 
 impl Pool {
-    /// Whether it stands for a change of reference counts.
+    /// Whether blocks gain or lose a reference in it, which the leader queues.
     #[must_use]
     pub fn is_reference(self) -> bool {
-        matches!(self, Pool::Add | Pool::Drop | Pool::DropRun)
+        matches!(self, Pool::Add | Pool::Drop | Pool::DropRun | Pool::Exposed)
+    }
+
+    /// Whether it has blocks that snapshots may hold.
+    #[must_use]
+    pub fn is_drop(self) -> bool {
+        matches!(self, Pool::Drop | Pool::DropRun)
     }
 }
 
@@ -258,6 +272,8 @@ pub enum OwnerKind {
     Client = 2,
     /// Any server: the block is a former spare super block, and is never released.
     Spare = 3,
+    /// Every client that was evicted in an era or later: see [`QuarantineKey::of_exposed`].
+    Exposed = 4,
 }
 
 macro_rules! parse_number {
@@ -275,8 +291,8 @@ macro_rules! parse_number {
 parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
-    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim, Add, Drop, DropRun }
-    OwnerKind { Round, Client, Spare }
+    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim, Add, Drop, DropRun, Exposed }
+    OwnerKind { Round, Client, Spare, Exposed }
 }
 
 /// Returns the extent of `count` blocks that ends at `last`, if it lies within a volume of `blocks`
@@ -356,6 +372,17 @@ impl ClientRecord {
     pub const RETENTION_OVER: u8 = 4;
     /// In `flags`: a preempt of its host's key fences the client.
     pub const PREEMPTIBLE: u8 = 8;
+    /// In `flags`: the client marks every overwrite in place, and has a declaration.
+    pub const MARKS: u8 = 16;
+    /// In `flags`: all written blocks that the evicted client may write have left their files.
+    pub const RELOCATED: u8 = 32;
+
+    /// The era that the client's eviction has begun. 0 if it is not evicted, or did not mark.
+    #[must_use]
+    pub fn era(&self) -> Era {
+        let has_era = self.flags & ClientRecord::MARKS != 0;
+        if has_era { Era(self.eviction_era.get()) } else { Era(0) }
+    }
 
     /// Whether the client has a journal, which must be replayed before its locks or loans are
     /// reclaimed.

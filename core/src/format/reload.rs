@@ -129,6 +129,8 @@ reload_records! {
         /// A write error may concern a file that has no [`Inode`](Self::Inode) record. It follows
         /// [`WriteErrors`](Self::WriteErrors).
         25 => ForgottenWriteError {}
+        /// Files that may have exposed blocks, in ascending order, and the eras of their evictions.
+        26 => Exposed { files: FileRange, oldest: u32, newest: u32 }
         /// The first inode of a held group, and a bit for each inode that its grant excludes.
         40 => Exclusions { first: Ino, bits: [u64; Exclusions::WORDS] }
     }

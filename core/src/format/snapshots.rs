@@ -100,7 +100,7 @@ record! {
     }
 }
 
-/// The number of a snapshot, and of the time from its creation until that of the next. 24 bits.
+/// The number of a snapshot or an eviction, and of the time from then until the next. 24 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Era(pub u32);
 

@@ -10,8 +10,10 @@ mod replicas;
 mod paged_reads;
 #[macro_use]
 mod marks;
+#[macro_use]
+mod late_writes;
 
-with_mark_mutants! {
+with_late_write_mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
     /// An inode's lock is granted while grants of its group still cover it.

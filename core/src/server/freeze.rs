@@ -152,11 +152,11 @@ impl Freeze {
         release_clients(members);
     }
 
-    /// Whether the freeze depends on this client. Once its files are no longer retained, an evicted
-    /// client can write only its quarantined blocks, which are in no snapshot.
+    /// Whether the freeze depends on this client. A snapshot has no quarantined or unwritten
+    /// block, so an evicted client that can write no others does not count.
     fn includes(&self, member: &Member) -> bool {
         mutant!(RetainedFileInSnapshot if self.is_for_snapshot => return !member.was_evicted());
-        !(self.is_for_snapshot && member.was_evicted() && member.is_retention_over())
+        !(self.is_for_snapshot && member.is_harmless())
     }
 
     /// Whether the leader runs no requests.

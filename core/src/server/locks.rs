@@ -12,6 +12,7 @@ use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
 use crate::file_locks::server::FileLockServer;
 use crate::format::ClientId;
+use crate::format::super_block::Super;
 use crate::lock::server::LockServer;
 use crate::mutant;
 use crate::net::ServerSessionsLimits;
@@ -63,8 +64,8 @@ impl<'m> LockServices<'m> {
     }
 
     /// Releases the locks of a durably evicted client, except those under which it may still write.
-    pub(super) fn on_evicted(&mut self, now: Instant, member: &mut Member) {
-        self.begin_retention(now, member);
+    pub(super) fn on_evicted(&mut self, now: Instant, member: &mut Member, volume: &Super) {
+        self.begin_retention(now, member, volume);
         self.files.remove_client(member.client);
         member.owes_file_locks = false;
     }

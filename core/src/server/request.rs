@@ -38,6 +38,7 @@
 pub(super) mod compaction;
 pub(super) mod declaration;
 pub(super) mod eviction;
+mod exposed;
 pub(super) mod farewell;
 pub(super) mod forwarding;
 pub(super) mod freed;
@@ -78,6 +79,7 @@ use crate::store::edits::Edits;
 use crate::store::loans::Loans;
 use crate::store::reserves::run_zone;
 use crate::store::trees::Trees;
+use exposed::ExposedBlocks;
 use forwarding::RecentRuns;
 use freed::FreedDrain;
 use freed_regions::FreedRegions;
@@ -96,6 +98,7 @@ pub(super) struct Requests<'m> {
     /// The progress of draining the freed lists.
     pub(super) drain: FreedDrain,
     pub(super) references: ReferenceDrain,
+    pub(super) exposed: ExposedBlocks,
     pub(super) regions: FreedRegions,
     pub(super) scratch: Option<&'m mut Scratch>,
     /// The time at which the space quarantined for earlier leaders is checked again.
@@ -111,6 +114,7 @@ impl<'m> Requests<'m> {
             table: Table::carve(arena, limits)?,
             drain: FreedDrain::NEW,
             references: ReferenceDrain::default(),
+            exposed: ExposedBlocks::default(),
             regions: FreedRegions::NEW,
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             quarantine_at: Instant(0),
@@ -121,6 +125,7 @@ impl<'m> Requests<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
         self.references = ReferenceDrain::default();
+        self.exposed = ExposedBlocks::default();
         (self.drain, self.regions) = (FreedDrain::NEW, FreedRegions::NEW);
     }
 

@@ -32,6 +32,7 @@ use super::clients::Clients;
 use super::commits::Commits;
 use super::freeze::Freeze;
 use super::log::Log;
+use super::relocations::Relocations;
 use super::request::Requests;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::snapshots::{Era, Snapshot, SnapshotRecord, SnapshotState, SnapshotTable};
@@ -56,6 +57,7 @@ pub(super) struct Borrowed<'a, 'm> {
     pub(super) requests: &'a mut Requests<'m>,
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) freeze: &'a mut Freeze,
+    pub(super) relocations: &'a mut Relocations,
     pub(super) claims: &'a mut Claims,
     pub(super) voter: &'a mut Voter<'m>,
     pub(super) log: &'a mut Log<'m>,
@@ -134,6 +136,11 @@ impl<'m> Snapshots<'m> {
         let changes = 2 * (u64::from(era.0) - creating) - ready;
         mutant!(SnapshotChangesUncounted => let changes = 0);
         Ok(u64::from(self.changed_s().max(stored_s)) * 1_000_000_000 + changes)
+    }
+
+    /// Whether a snapshot counts in the horizon although not all mounts may have learned of it.
+    pub(super) fn has_unfinished(&self) -> bool {
+        self.in_state(SnapshotState::Creating).next().is_some()
     }
 
     fn changed_s(&self) -> u32 {

@@ -256,6 +256,7 @@ impl Visitor {
                         ClientAnswer::Recover(HeldLocks::new(&[]).expect("none are in order"))
                     }
                     ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
+                    ServerRequest::ExposedFiles(_) => ClientAnswer::ExposedFiles,
                     ServerRequest::LimitsChanged(_) => ClientAnswer::LimitsChanged,
                     ServerRequest::SnapshotsChanged(_) => ClientAnswer::SnapshotsChanged,
                     // It never accesses the device.
@@ -274,6 +275,9 @@ impl Visitor {
                     ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
                     ServerRequest::ReportActivity(_) => return Err("unexpected query".into()),
+                    ServerRequest::Relocate(_) | ServerRequest::RelocateAll(_) => {
+                        return Err("unexpected relocation request".into());
+                    }
                     ServerRequest::Preempt(_) => return Err("unexpected preempt request".into()),
                 });
             }

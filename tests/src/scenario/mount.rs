@@ -131,6 +131,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
         cluster.add_mount_with(|it| {
             (it.limits, it.host) = (limits, is_reserved.then(|| host_id(number)));
             (it.evicts_at_random, it.retries_writes) = (evicts_at_random, retries_writes);
+            it.unbind_writes();
         });
     }
     let (world, mounts) = (&mut cluster.world, cluster.mounts.clone());
@@ -143,7 +144,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
     world.add_checker(MountChecker::new(log));
     world.add_checker(CompactionChecker::default());
     world.add_checker(FeedChecker::new(feed_log));
-    world.add_checker(LateWriteChecker);
+    world.add_checker(LateWriteChecker::new(volume));
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume).with_failures(!strict));
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));

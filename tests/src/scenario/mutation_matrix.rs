@@ -3,9 +3,9 @@
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
-    courtesy, failed_calls, freezes, handovers, incidents, journals, marks, offline, orphans,
-    quotas, reloads, reservations, retained, settings, sharing, snapshots, tags, trims, trouble,
-    unchanged, upgrades, waiters, write_conditions, write_errors,
+    courtesy, failed_calls, freezes, handovers, incidents, journals, late_writes, marks, offline,
+    orphans, quotas, reloads, reservations, retained, settings, sharing, snapshots, tags, trims,
+    trouble, unchanged, upgrades, waiters, write_conditions, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -144,7 +144,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         UnfinishedWriteTrusted | MergeIgnoresDoubt | CloneDropsDoubt => Script(marks::FAILED_WRITE),
         LostWriteUnmarked | ExposedLossCommitted => Script(marks::LOST_WRITE),
         SettlingPassesNewDoubt => Script(marks::SETTLING),
-        SettledWhileRetained => Script(marks::CRASH),
+        SettledWhileRetained => Script(late_writes::failures::RETAINED_DOUBT),
         SingleOutlivesItem => Script(marks::SINGLES),
         PutLeavesNoTombstone => Core("put_without_tombstone_caught"),
         SplitReadUnverified => Script(marks::SPLITS),
@@ -268,6 +268,27 @@ pub fn detector(mutant: Mutant) -> Detector {
         CreatedNotDeclared => Script(retained::NEW_FILES),
         RetainedCopiesKept => Script(retained::READ_BEFORE_LATE_WRITE),
         DeclarationDroppedEarly => Script(retained::SLOW_WRITE),
+        ExposedOverwritten
+        | ExposedFreed
+        | ExposedFreedBeforeFence
+        | UnstableRead
+        | ExposedPassedOn
+        | ExposedInSnapshot => Script(late_writes::OVERWRITE),
+        LastBlockNotExposed | TruncationFreesLastBlock => Script(late_writes::APPEND),
+        ReservationNotExposed => Script(late_writes::RESERVATION),
+        EvictionEraNotLoaded | ReloadForgetsExposedFiles => Script(late_writes::OVERWRITE),
+        SettledWhileExposed => Script(marks::CRASH),
+        FileAtRestExposed => Script(late_writes::copies::AT_REST),
+        EvictionsMerged | ExposedHeldForOthers => Script(late_writes::copies::TWO_EVICTIONS),
+        RelocationUnreported => Script(late_writes::copies::CACHES),
+        ReadOnlyAwaitsWriter => Script(late_writes::copies::READ_ONLY),
+        RelocationNotRetried => Script(late_writes::copies::FULL),
+        PassIgnoresSpace => Script(late_writes::copies::NO_ROOM),
+        RelocatedReadBeforeSync => Script(late_writes::failures::READER_DIES),
+        RelocatedFromOneRead => Script(late_writes::failures::MISREAD),
+        RelocationUnlistsBadData => Script(late_writes::failures::LISTED),
+        MarksEnabledWhileUnfenced => Script(late_writes::failures::ENABLED_AFTER),
+        MarksPromisedEarly => Script(late_writes::failures::ENABLED_BEFORE),
         NumberedTwice => Script(scripted::ANSWERS_LOST),
         RenameTargetNotRecorded => Script(scripted::CACHED_ENTRY_RENAMED),
         CachedRewindIgnored => Script(scripted::CACHED_LISTING_REWOUND),

@@ -311,6 +311,11 @@ impl Holder {
                 let answer = Outcome::Done(ClientAnswer::RetainedFiles);
                 self.caller.session.answer(ticket, &answer).expect("it was asked");
             }
+            Some(Incoming::Request(ServerRequest::ExposedFiles(_))) => {
+                let ticket = self.caller.session.take(now).expect("it was there");
+                let answer = Outcome::Done(ClientAnswer::ExposedFiles);
+                self.caller.session.answer(ticket, &answer).expect("it was asked");
+            }
             Some(Incoming::Request(ServerRequest::VersionsNotify(_))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");
                 let answer = Outcome::Done(ClientAnswer::VersionsNotify);

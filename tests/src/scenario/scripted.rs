@@ -27,6 +27,7 @@ pub mod handovers;
 pub mod incidents;
 pub mod journals;
 mod kernel_cache;
+pub mod late_writes;
 pub mod marks;
 pub mod offline;
 pub mod orphans;
@@ -158,6 +159,23 @@ pub const ALL: &[Script] = &[
     retained::NO_LEADER,
     retained::FEW_DECLARATIONS,
     retained::random::HOSTS_DIE,
+    late_writes::OVERWRITE,
+    late_writes::APPEND,
+    late_writes::AFTER_TRUNCATION,
+    late_writes::RESERVATION,
+    late_writes::copies::AT_REST,
+    late_writes::copies::TWO_EVICTIONS,
+    late_writes::copies::CACHES,
+    late_writes::copies::READ_ONLY,
+    late_writes::copies::FULL,
+    late_writes::copies::NO_ROOM,
+    late_writes::failures::READER_DIES,
+    late_writes::failures::MISREAD,
+    late_writes::failures::UNREADABLE,
+    late_writes::failures::LISTED,
+    late_writes::failures::ENABLED_AFTER,
+    late_writes::failures::ENABLED_BEFORE,
+    late_writes::failures::RETAINED_DOUBT,
     unchanged::NEIGHBOUR,
     unchanged::FAILED,
     unchanged::HOST_DIES,

@@ -21,12 +21,12 @@
 //!   contents.
 //!
 //! The disk never references node memory: data is copied at submission and at completion.
-//! (data is copied in at submission, and out at completion by the host).
 
-mod abandoned;
+pub mod abandoned;
 pub mod meter;
 pub mod recording;
 
+use self::abandoned::{LANDING_MAX, UNTIL_FENCED};
 use self::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultInjector};
@@ -184,6 +184,8 @@ pub struct Disk {
     /// Landing and completion time of each host's last request, for runs without reordering.
     last: BTreeMap<HostId, (Time, Time)>,
     bad: BTreeSet<u64>,
+    /// The next read of this block returns a wrong bit.
+    misread: Option<u64>,
     /// The blocks that a script has spoiled: their former contents, and the noise.
     spoiled: BTreeMap<u64, (Rc<Block>, Rc<Block>)>,
     dead_paths: BTreeSet<HostId>,
@@ -220,6 +222,7 @@ impl Disk {
             incarnations: BTreeMap::new(),
             last: BTreeMap::new(),
             bad: BTreeSet::new(),
+            misread: None,
             spoiled: BTreeMap::new(),
             dead_paths: BTreeSet::new(),
             fenced: BTreeSet::new(),
@@ -367,6 +370,14 @@ impl Disk {
         self.writes_of(host).any(|flying| {
             matches!(&flying.command, Command::Write(_, data) if data.0.starts_with(bytes))
         })
+    }
+
+    /// Whether one of those has a block that contains these bytes.
+    #[must_use]
+    pub fn is_writing_anywhere(&self, host: HostId, bytes: &[u8]) -> bool {
+        let has_bytes = |data: &Block| data.0.windows(bytes.len()).any(|window| window == bytes);
+        self.writes_of(host)
+            .any(|flying| matches!(&flying.command, Command::Write(_, data) if has_bytes(data)))
     }
 
     fn writes_of(&self, host: HostId) -> impl Iterator<Item = &InFlight> {
@@ -532,13 +543,12 @@ impl Disk {
                 continue;
             }
             flying.orphan = true;
-            if let Command::Write(blkno, _) = &flying.command {
-                self.abandoned.on_crash(owner, *blkno, flying.submitted_at.plus(lifetime));
-            }
+            self.abandoned.watch(id, flying, lifetime);
             flying.generation += 1;
             let (turn, command) = (flying.generation, flying.command.clone());
             if lifetime > MILLI && injector.draw(Fault::DiskLateWrite) {
-                let at = now.plus(self.rng.span(MILLI, lifetime));
+                let longest = if lifetime == UNTIL_FENCED { LANDING_MAX } else { lifetime };
+                let at = now.plus(self.rng.span(MILLI, longest));
                 self.agenda.push(at, DiskEvent::Land { id, turn });
                 continue;
             }
@@ -691,6 +701,11 @@ impl Disk {
             true => self.bad.insert(blkno.0),
             false => self.bad.remove(&blkno.0),
         };
+    }
+
+    /// Makes the next read of a block return a wrong bit.
+    pub fn misread_once(&mut self, blkno: BlockNo) {
+        self.misread = Some(blkno.0);
     }
 
     /// From now on every request of the host fails, until its node is restarted.
@@ -938,6 +953,9 @@ impl Disk {
             injector.record(Fault::DiskTornRead);
         }
         let mut data = self.content(BlockNo(blkno)).clone();
+        if self.misread.take_if(|misread| *misread == blkno).is_some() {
+            data = self.flip_a_bit(data);
+        }
         if injector.may_corrupt(blkno) {
             if injector.inject(Fault::DiskRotOnce) {
                 data = self.flip_a_bit(data);

@@ -112,6 +112,8 @@ pub enum WriteFault {
 pub struct Platform {
     /// The mount.
     pub mount: Mount<'static>,
+    /// Whether it is read-only.
+    pub is_read_only: bool,
     /// Its size.
     pub limits: MountLimits,
     request_buffers: Vec<&'static mut [u8]>,
@@ -201,6 +203,7 @@ impl Platform {
         let buffers = arena.slice(BUFFERS, |_| Block::ZERO)?.iter_mut().collect();
         Ok(Platform {
             mount,
+            is_read_only: config.read_only,
             limits: *limits,
             request_buffers,
             buffers,

@@ -22,6 +22,8 @@ use std::time::Duration;
 pub(crate) const BURST: usize = 24;
 /// How many trials of a [`sweep`] run at once. Most of them wait for an outage to end.
 const TRIALS_AT_ONCE: usize = 32;
+/// The bytes of a FUSE write that precede its data.
+const WRITE_HEADER_BYTES: usize = 40;
 
 /// The requests that fail with EIO. A failed write changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,6 +124,20 @@ pub(crate) struct FaultyDevice {
     log: Arc<Mutex<Vec<(Request, bool)>>>,
     hold: Hold,
     fault: Arc<Mutex<Fault>>,
+    kept: Arc<Mutex<Option<Kept>>>,
+}
+
+/// The offset and the data of a write that has not landed.
+pub(crate) type LateWrite = (u64, Vec<u8>);
+
+/// The writes that a device keeps back.
+#[derive(Default)]
+struct Kept {
+    writes: Vec<LateWrite>,
+    /// The replies that it withholds. `None` once they may be sent.
+    replies: Option<Vec<Reply>>,
+    /// The latest request is a write or a discard.
+    is_due: bool,
 }
 
 /// The data of the next write to hold, and the taker of its reply.
@@ -139,15 +155,16 @@ impl FaultyDevice {
 
     fn new(image: &Path, fault: Fault, is_thin: bool) -> FaultyDevice {
         let image = File::options().read(true).write(true).open(image).unwrap();
-        let (log, hold) = Default::default();
+        let (log, hold, kept) = Default::default();
         let fault = Arc::new(Mutex::new(fault));
         let server = Server {
             is_thin,
             fault: Arc::clone(&fault),
             log: Arc::clone(&log),
             hold: Arc::clone(&hold),
+            kept: Arc::clone(&kept),
         };
-        FaultyDevice { disk: FuseDisk::mount(image, server).unwrap(), log, hold, fault }
+        FaultyDevice { disk: FuseDisk::mount(image, server).unwrap(), log, hold, fault, kept }
     }
 
     pub(crate) fn set_fault(&self, fault: Fault) {
@@ -159,6 +176,21 @@ impl FaultyDevice {
         let (sender, held) = channel();
         *self.hold.lock().unwrap() = Some((data.to_vec(), sender));
         held
+    }
+
+    /// From now on, writes neither land nor complete.
+    pub(crate) fn keep_writes(&self) {
+        *self.kept.lock().unwrap() = Some(Kept { replies: Some(Vec::new()), ..Kept::default() });
+    }
+
+    /// Lets those writes fail, and further ones too. Their process must not go on.
+    pub(crate) fn fail_kept_writes(&self) {
+        self.kept.lock().unwrap().as_mut().unwrap().replies = None;
+    }
+
+    /// Returns all of those writes, and lets further ones land.
+    pub(crate) fn take_kept_writes(&self) -> Vec<LateWrite> {
+        self.kept.lock().unwrap().take().unwrap().writes
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -181,6 +213,7 @@ struct Server {
     is_thin: bool,
     fault: Arc<Mutex<Fault>>,
     hold: Hold,
+    kept: Arc<Mutex<Option<Kept>>>,
     log: Arc<Mutex<Vec<(Request, bool)>>>,
 }
 
@@ -190,12 +223,28 @@ impl Behaviour for Server {
     }
 
     fn deliver(&mut self, body: &[u8], reply: Reply) {
+        if let Some(kept) = self.kept.lock().unwrap().as_mut()
+            && std::mem::take(&mut kept.is_due)
+        {
+            // A discard has no data.
+            let at = u64::from_le_bytes(body.as_chunks().0[1]);
+            kept.writes.extend(body.get(WRITE_HEADER_BYTES..).map(|data| (at, data.to_vec())));
+            if let Some(replies) = &mut kept.replies {
+                replies.push(reply);
+            }
+            return;
+        }
         if let Some((_, taker)) = self.hold.lock().unwrap().take_if(|it| body.ends_with(&it.0)) {
             drop(taker.send(reply));
         }
     }
 
     fn admit(&mut self, request: Request) -> Result<(), Errno> {
+        if let (Some(kept), Request::Write(_)) = (self.kept.lock().unwrap().as_mut(), &request) {
+            kept.is_due = true;
+            return Err(Errno::IO);
+        }
+
         let (mut log, mut fault) = (self.log.lock().unwrap(), self.fault.lock().unwrap());
         let fails = fault.fails(log.len(), &request);
         if let Some(delay) = fault.delay(&request) {

@@ -9,6 +9,7 @@ pub(crate) mod exclusive_open;
 pub(crate) mod fencing;
 pub(crate) mod host_locks;
 pub(crate) mod journals;
+mod late_writes;
 pub(crate) mod lease_end;
 pub(crate) mod mount_process;
 pub(crate) mod no_server;

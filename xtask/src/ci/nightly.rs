@@ -120,6 +120,7 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         soak("processes --failovers --images"),
         soak("processes --every 3"),
         soak("processes --every 3 --steady"),
+        soak("processes --every 3 --unfenced"),
         soak("iscsi"),
         soak("nvme"),
         format!("upgrade --seed {seed}"),

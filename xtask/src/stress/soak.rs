@@ -49,6 +49,9 @@ pub(crate) struct Options {
     /// Only events that end no process. Fail if descriptors, threads or memory keep growing.
     #[arg(long)]
     steady: bool,
+    /// Hosts die in their writes, which land later. None is fenced before the end.
+    #[arg(long, conflicts_with_all = ["failovers", "steady"])]
+    unfenced: bool,
     /// Do not run fsx. Otherwise it is $FSX, or is found in PATH, or is built from its crate.
     #[arg(long)]
     no_fsx: bool,
@@ -111,6 +114,7 @@ fn command(tools: &Tools, options: &Options) -> Result<Command, Failure> {
     );
     let modes = [
         options.steady.then_some("steady"),
+        options.unfenced.then_some("unfenced"),
         options.failovers.then_some("failovers"),
         options.images.then_some("images"),
     ];

@@ -40,7 +40,7 @@ impl Unreported {
         self.suspects.retain(|it| it != range);
     }
 
-    fn insert(&mut self, range: BadRange) {
+    pub(super) fn insert(&mut self, range: BadRange) {
         if range.fault == Fault::Corrupt {
             self.corrupt.insert(range);
         } else if !self.suspects.is_full() && !self.suspects.contains(&range) {

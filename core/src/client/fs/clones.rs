@@ -80,7 +80,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         match (result, op.mode) {
             (Ok(()), _) => Ok(Reply::Offset(done)),
             (Err(stop), CloneMode::Whole) => Err(stop),
-            (Err(Stop::Fail(_) | Stop::Wait(Wait::Fence)), _) if done > excess => {
+            (Err(Stop::Fail(_) | Stop::Wait(Wait::Fence | Wait::Relocation)), _)
+                if done > excess =>
+            {
                 Ok(Reply::Offset(done - excess))
             }
             (
@@ -119,6 +121,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::NotSupported.into());
         }
         self.await_fence(op.ino)?;
+        if twin == op.source {
+            self.await_unexposed(op.source, &(op.from..op.from + len))?;
+        }
+        if op.to > into.size && self.task.is_at_start() {
+            self.await_stable_edges(op.ino, &(into.size..op.to))?;
+        }
         while let CloneTask { done, work, .. } = *self.task.cloning()
             && done < len
         {
@@ -190,7 +198,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (new, blocks) = self.run_at(source.0, source.1, blocks)?;
         let data = match new {
             Some(Mapping::Data(data)) => Some(data),
-            Some(Mapping::Reserved(_)) | None => None,
+            Some(Mapping::Reserved(..)) | None => None,
             Some(Mapping::Offline | Mapping::OfflineReserved(_)) => {
                 return Err(OpError::NoData.into());
             }

@@ -1,4 +1,4 @@
-//! File data operations: block mapping, writes and size changes.
+//! File data operations: block mapping and writes.
 //!
 //! The core decides where a write goes, but never sees its bytes. It answers with a *transfer*, a
 //! list of ranges on the device. The platform writes those, and runs the operation again. Each such
@@ -21,7 +21,8 @@
 //! A write, a resize, a fallocate, a move and a clone take these steps before they change bytes of
 //! a file on the device. Each leaves out those that it does not need.
 //!
-//! 1. Claim and lock the file, wait until it is not retained, and finish its truncation.
+//! 1. Claim and lock the file, wait until it is not retained, and finish its truncation. Wait until
+//!    the blocks that change in part are [stable](super::exposed).
 //! 2. Refuse what cannot succeed, while nothing has changed: for the file's flags, its offline
 //!    data, its quotas, or the space to redirect a shared block.
 //! 3. On a volume without [marks](super::marks), remove the checksums in which the bytes count.
@@ -42,12 +43,12 @@ use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
-    Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
-    SyncScope, Transfer, WriteAt, WriteCondition,
+    Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SyncScope,
+    Transfer, WriteAt, WriteCondition,
 };
 use crate::format::checksums::Unit;
 use crate::format::extent::Extent;
-use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode};
+use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::Mode;
@@ -57,6 +58,7 @@ use heapless::Vec;
 use zerocopy::IntoBytes;
 
 mod reads;
+mod sizes;
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -209,6 +211,15 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         let inode = self.file(ino)?;
         self.task.file_state = Some((&inode).into());
+
+        // A page read has done this for a write-back.
+        if self.task.at.is_none() && !is_write_back {
+            let start = match at {
+                WriteAt::End => inode.size,
+                WriteAt::Offset(at) | WriteAt::Mapped(at) | WriteAt::Disk(at) => at,
+            };
+            self.await_stable_edges(ino, &(start..start.saturating_add(len.into())))?;
+        }
         Ok(inode)
     }
 
@@ -466,12 +477,21 @@ impl OpAttempt<'_, '_, '_, '_> {
                 }
             };
 
-            // A shared extent is redirected, in a transfer of its own.
-            if extent.mapping.is_shared(self.cx.horizon) && !ranges.is_empty() {
+            let to = end.min((extent.last.0 + 1) * BLOCK);
+            let (is_exposed, _) = self.exposed_until((ino, &extent), &(at..to))?;
+            if is_exposed && matches!(extent.mapping, Mapping::Reserved(..)) {
+                match self.replace_reservation((ino, &extent), &(at..to), write.usage) {
+                    Ok(()) => continue,
+                    Err(Stop::Fail(_)) if !ranges.is_empty() => break,
+                    Err(stop) => return Err(self.note_lack_of_space(stop)),
+                }
+            }
+
+            // Shared and exposed blocks are redirected, in a transfer of their own.
+            if (is_exposed || extent.mapping.is_shared(self.cx.horizon)) && !ranges.is_empty() {
                 break;
             }
 
-            let to = end.min((extent.last.0 + 1) * BLOCK);
             let may_redirect = if ranges.is_empty() { may_redirect } else { MayRedirect::Never };
             let range = self.writable((ino, &extent), at..to, write.usage, may_redirect)?;
             ranges.push(range).expect("it is not full");
@@ -601,7 +621,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         let last = FileBlock(first.0 + run.len() - 1);
         let (old, _) = self.extents_near(ino, first, last)?;
-        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()), self.cx.horizon);
+        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()), &self.eras(None));
 
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
@@ -634,7 +654,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let last = FileBlock((to - 1) / BLOCK);
                 let (old, reached) = self.extents_near(ino, first, last)?;
                 assert!(reached >= last, "a transfer has fewer ranges than a patch");
-                Patch::plan(&old, first, last, Change::Write, self.cx.horizon)
+                Patch::plan(&old, first, last, Change::Write, &self.eras(None))
             }
         };
 
@@ -677,7 +697,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// As [`extents_near`](Self::extents_near). A list that ends early divides no unit, so that a
-    /// checksum in force never loses only some of its blocks.
+    /// checksum in force never loses only some of its blocks. It also ends where a doubt does.
     pub(super) fn extents_by_unit(
         &mut self,
         ino: Ino,
@@ -685,6 +705,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         last: FileBlock,
     ) -> Result<(Vec<FileExtent, PATCH_MAX>, FileBlock), Stop> {
         const { assert!(Unit::Large.blocks() < PATCH_MAX as u64) };
+        let last = self.end_of_same_risk(ino, first, last)?;
         let (extents, reached) = self.extents_near(ino, first, last)?;
         let excess = if reached < last { (reached.0 + 1) % Unit::Large.blocks() } else { 0 };
         mutant!(PatchDividesUnit => let excess = 0);
@@ -800,90 +821,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Sets the file's size and the other attributes, then calls
-    /// [`finish_truncation`](Self::finish_truncation).
-    pub(super) fn resize(&mut self, ino: Ino, size: u64, set: &SetAttr) -> Result<(), Stop> {
-        self.claim(ino, true)?;
-        self.lock_inodes(&[(ino, Mode::Write)])?;
-        self.await_fence(ino)?;
-        self.finish_earlier_truncation(ino)?;
-
-        // Refuse what cannot succeed, while nothing has changed.
-        let inode = self.file(ino)?;
-        if size != 0 && size != inode.size {
-            self.require_online(ino, &inode, WaitKind::Resize)?;
-        }
-        if size < inode.size {
-            self.await_cut_space(ino, size, false)?;
-        }
-
-        // Pass the barrier. Offline blocks need the seal until the size is 0.
-        let is_resized = size != inode.size;
-        mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
-        if is_resized && !inode.is_offline() {
-            self.await_writable(ino, &inode)?;
-        }
-
-        // These steps change the inode, so it is read again.
-        self.free_skipped(ino, inode.size, size.next_multiple_of(BLOCK))?;
-        self.drop_capabilities(ino)?;
-        let inode = self.file(ino)?;
-        let cut = size..inode.size;
-        let mut rests = None;
-        if !self.cx.has_marks {
-            self.remove_edge_checksums(ino, &inode, &(size..u64::MAX))?;
-            mutant!(TruncationNotPending => self.fs.pending.forget(ino));
-        } else if !cut.is_empty() {
-            rests = self.rests((ino, &inode), &cut)?;
-        }
-
-        let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
-        self.set_attrs(&mut new, set)?;
-        self.clear_tail(ino, inode.size, size)?;
-        new.checksums = self.checksums_after_extension(&inode, size);
-
-        // The size changes at once. If anything lies past it, the flag has that freed in steps.
-        let mut cuts_shared = false;
-        if size <= inode.size {
-            let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
-            cuts_shared = past_end.is_some_and(|extent| {
-                extent.mapping.is_shared(self.cx.horizon) && extent.first().0 * BLOCK < size
-            });
-            new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
-            if !new.truncating {
-                new.checksums = self.checksums_after_truncation(&new);
-            }
-            new.preallocated = false;
-            new.allocated &= size > 0;
-        }
-
-        self.lock_indices(&[(Some(&inode), true)])?;
-        self.fs.changes.clear();
-        if set.permissions.is_some() {
-            self.chmod_acl(ino, &mut new)?;
-        }
-        self.rewrite_inode(ino, &inode, new, true);
-
-        // An append would change bytes that count in the old checksum, and needs no mark.
-        if let Some(rests) = rests {
-            let is_persistent = self.put_rests((ino, &inode), &cut, rests)?;
-            mutant!(CutUnitNotPending => let is_persistent = false);
-            if is_persistent {
-                self.fs.changes.make_pending(ino);
-            }
-        }
-
-        let is_unsealed = inode.sealed && !new.sealed;
-        mutant!(TruncatedBeforeUnseal if size == 0 => let is_unsealed = false);
-        if is_unsealed {
-            self.fs.changes.make_pending(ino);
-        }
-        self.apply_as(cuts_shared.then_some(Effect::Converts))?;
-
-        self.task.resized = true;
-        self.finish_truncation(ino)
-    }
-
     /// Zeroes the last block from EOF (`size`) up to `to`, before the file grows. Those bytes may
     /// be left from a truncation, or from an append that a crash rolled back.
     pub(super) fn clear_tail(&mut self, ino: Ino, size: u64, to: u64) -> Result<(), Stop> {
@@ -957,57 +894,6 @@ impl OpAttempt<'_, '_, '_, '_> {
             Place::Hole | Place::Unwritten(_) => {
                 self.task.zeroed = Some((stage, at));
                 Ok(())
-            }
-        }
-    }
-
-    /// Continues the task's own truncation, which a freeze or a revoke may have paused.
-    pub(super) fn resume_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
-        self.claim(ino, true)?;
-        self.lock_inodes(&[(ino, Mode::Write)])?;
-        // An evicted client may have written meanwhile. The next writer waits for it, and goes on.
-        if self.is_retained(ino)? { Ok(()) } else { self.finish_truncation(ino) }
-    }
-
-    /// Finishes the truncation of another task, and can pause as that one did. The task must not
-    /// have begun its own changes.
-    pub(super) fn finish_earlier_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
-        if self.find_inode(ino)?.is_some_and(|inode| inode.truncating) {
-            self.task.removes_in_steps = true;
-            self.finish_truncation(ino)?;
-        }
-        self.task.removes_in_steps = false;
-        Ok(())
-    }
-
-    /// Frees the extents and checksums past EOF of a file that is being truncated, in steps.
-    pub(super) fn finish_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
-        loop {
-            let Some(inode) = self.find_inode(ino)?.filter(|inode| inode.truncating) else {
-                return Ok(());
-            };
-
-            let first = FileBlock(inode.size.div_ceil(BLOCK));
-            let last = FileBlock::MAX;
-            let (old, reached) = self.extents_near(ino, first, last)?;
-            // The cut was admitted together with the new size.
-            let patch = Patch {
-                cuts_shared: false,
-                ..Patch::plan(&old, first, reached, Change::Free, self.cx.horizon)
-            };
-
-            // The blocks come first, since a full volume needs them to delete many checksums.
-            let truncating = reached < last
-                || patch.old != patch.new && self.has_checksums_past(ino, &inode, inode.size)?;
-            let mut new = Inode { truncating, ..inode };
-            if !truncating {
-                self.discard_checksums(ino, &inode, &(inode.size..u64::MAX))?;
-                new.checksums = self.checksums_after_truncation(&inode);
-            }
-            self.apply_patch(ino, &inode, new, &patch)?;
-
-            if reached < last {
-                self.yield_removal(ino)?;
             }
         }
     }

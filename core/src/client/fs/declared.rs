@@ -20,6 +20,8 @@
 //! * Locks play no part: a file that hosts write in turn stays declared by all of them.
 //! * No file is written under a lock of its own before the first declaration is durable. Of a
 //!   client without one, a new leader retains only the groups that no other client holds.
+//! * On a volume with marks, that holds for any file that the client has not just created. A request
+//!   promises marks only when no write from before the feature can be in flight.
 //! * The more requests writes have waited for recently, the more neighbours of a file are declared
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 
@@ -43,10 +45,13 @@ struct Period {
     writers: u32,
     /// The transaction that follows the writes of the others.
     seq: Seq,
+    /// One of them began on a volume without marks.
+    has_unmarked: bool,
 }
 
 impl Period {
-    const NEW: Period = Period { files: FileSet::EMPTY, writers: 0, seq: Seq(0) };
+    const NEW: Period =
+        Period { files: FileSet::EMPTY, writers: 0, seq: Seq(0), has_unmarked: false };
 }
 
 /// The state of the declaration. See the module.
@@ -70,6 +75,8 @@ pub(in crate::client) struct Declared {
     has_surplus: bool,
     /// The leader has added new files to the record since the last request.
     has_created: bool,
+    /// A request has promised that the client marks its overwrites. All later ones do too.
+    promises_marks: bool,
 }
 
 impl Declared {
@@ -84,17 +91,31 @@ impl Declared {
         is_awaited: false,
         has_surplus: false,
         has_created: false,
+        promises_marks: false,
     };
 
     /// Whether a request should begin.
-    pub(in crate::client) fn is_due(&self) -> bool {
-        self.sent.is_none() && (self.recorded.is_none() || self.is_awaited || self.has_surplus)
+    pub(in crate::client) fn is_due(&self, has_marks: bool) -> bool {
+        let has_news = self.may_promise_marks(has_marks) && !self.promises_marks;
+        self.sent.is_none()
+            && (self.recorded.is_none() || self.is_awaited || self.has_surplus || has_news)
+    }
+
+    fn may_promise_marks(&self, has_marks: bool) -> bool {
+        mutant!(MarksPromisedEarly => return has_marks);
+        has_marks && !self.periods.iter().any(|period| period.has_unmarked)
+    }
+
+    /// Whether the request promises that the client marks its overwrites.
+    pub(in crate::client) fn promises_marks(&self) -> bool {
+        self.promises_marks
     }
 
     /// Begins a request. No transaction may be sent until it is answered, and none may be
     /// unanswered: the request would replace the files that the transaction adds.
-    pub(in crate::client) fn begin_request(&mut self) {
+    pub(in crate::client) fn begin_request(&mut self, has_marks: bool) {
         let files = self.wanted();
+        self.promises_marks = self.may_promise_marks(has_marks);
         // Until the leader has the first one it relies on locks, which cover every write.
         self.recorded.get_or_insert(files);
         self.sent = Some(files);
@@ -125,6 +146,7 @@ impl Declared {
     /// Whether the leader's record may have files, so that periods need to end.
     pub(in crate::client) fn has_files(&self) -> bool {
         self.recorded.as_ref().is_some_and(|recorded| !recorded.is_empty())
+            || self.periods.iter().any(|period| period.has_unmarked)
     }
 
     /// Saves the declaration. No request is unanswered, and every write is flushed.
@@ -191,7 +213,7 @@ impl Fs<'_> {
     pub fn end_period(&mut self, durable: Option<Seq>) {
         let declared = &mut self.declared;
         let next = 1 - declared.current;
-        let Period { files, writers, seq } = declared.periods[next];
+        let Period { files, writers, seq, .. } = declared.periods[next];
         let is_flushed = writers == 0 && durable.is_none_or(|durable| seq <= durable);
         mutant!(DeclarationDroppedEarly => let is_flushed = true);
         if !is_flushed {
@@ -203,7 +225,7 @@ impl Fs<'_> {
             let kept = inos.filter(|ino| self.table.is_open_and_written(*ino));
             kept.for_each(|ino| open.add(FileRange::one(ino)));
         }
-        declared.periods[next].files = open;
+        (declared.periods[next].files, declared.periods[next].has_unmarked) = (open, false);
         (declared.current, declared.misses) = (next, declared.misses / 2);
         if !declared.is_awaited {
             declared.ahead = FileSet::EMPTY;
@@ -221,10 +243,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
         let declared = &mut self.fs.declared;
-        if !declared.is_durable && self.cx.locks.lock_of(ino).is_single() {
+        let is_new = self.cx.inos.used.contains(ino);
+        if !declared.is_durable
+            && (self.cx.has_marks && !is_new || self.cx.locks.lock_of(ino).is_single())
+        {
             return Err(Wait::Declared.into());
         }
-        let may_write = declared.covers(ino) || self.cx.inos.used.contains(ino);
+        let may_write = declared.covers(ino) || is_new;
         mutant!(WriteUndeclared => let may_write = true);
         if !may_write {
             declared.want(ino);
@@ -235,6 +260,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             period.files.add(FileRange::one(ino));
         }
         period.writers += 1;
+        period.has_unmarked |= !self.cx.has_marks;
         self.task.period = Some(declared.current);
         Ok(())
     }

@@ -10,6 +10,7 @@
 //! checked that no other client uses the inode.
 
 use super::locking::{Wanted, want};
+use super::pools::admission::Effect;
 use super::read::value_buf;
 use super::{OpAttempt, Stop};
 use crate::client::op::OpError;
@@ -66,10 +67,16 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn delete_data(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
         if !inode.truncating && self.extent(ino, FileBlock(0))?.is_some() {
             let new = Inode { size: 0, truncating: true, ..*inode };
-            self.lock_indices(&[(Some(inode), true)])?;
-            self.fs.changes.clear();
-            self.rewrite_inode(ino, inode, new, true);
-            self.apply()?;
+            if let Some(patch) = self.plan_cut_of_last_block(ino, 0)? {
+                self.plan_patch(ino, inode, new, &patch, true)?;
+                self.apply_as(Some(Effect::Frees))?;
+                self.cx.blocks.release(&patch);
+            } else {
+                self.lock_indices(&[(Some(inode), true)])?;
+                self.fs.changes.clear();
+                self.rewrite_inode(ino, inode, new, true);
+                self.apply()?;
+            }
         }
         self.finish_truncation(ino)?;
         // An interrupted truncation may have had a larger target size.

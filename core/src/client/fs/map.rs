@@ -5,13 +5,17 @@
 //! * A file's extents are sorted and do not overlap. A patch merges the contiguous extents that it
 //!   touches.
 //! * A patch changes the mapping only of blocks in its range.
+//! * It frees no block that is shared or [exposed](crate::format::exposure), and makes none
+//!   unwritten.
 
 use crate::format::BlockNo;
+use crate::format::exposure::{Exposure, Risk};
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping, Written};
 use crate::format::key::FileBlock;
 use crate::format::snapshots::Era;
 use crate::mutant;
+use core::ops::Range;
 use heapless::Vec;
 
 /// Maximum number of input extents of a patch. Each of them may be freed.
@@ -25,11 +29,12 @@ const NEW_MAX: usize = PATCH_MAX + 3;
 pub enum Change {
     /// Marks reserved blocks as written.
     Write,
-    /// Marks written blocks as reserved, so that they read as zeros. Shared ones are unmapped.
+    /// Marks written blocks as reserved, so that they read as zeros. Shared and exposed ones are
+    /// unmapped.
     Unwrite,
     /// Unmaps the blocks.
     Free,
-    /// Maps a hole to reserved blocks, starting at this device block.
+    /// Maps the blocks to reserved ones, starting at this device block, and frees what they had.
     Fill(BlockNo),
     /// Maps the blocks to written ones, starting at this device block, and frees what they had.
     Map(Written),
@@ -43,6 +48,56 @@ pub enum Change {
     Punch,
 }
 
+/// What decides the births of a file's new blocks, and the fate of its old ones.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Eras<'e> {
+    /// The mount's horizon: older blocks are shared.
+    pub horizon: Era,
+    /// The newest eviction of a client that is not fenced, or 0.
+    pub eviction: Era,
+    /// The file's exposure, if it has one.
+    pub exposure: Option<&'e Exposure>,
+}
+
+impl Eras<'_> {
+    /// The birth of blocks that are first written now.
+    #[must_use]
+    pub fn birth(&self) -> Era {
+        self.horizon.max(self.eviction)
+    }
+
+    /// How many of these blocks of one extent [`Change::Unwrite`] unmaps, in steps that end where
+    /// doubts do.
+    #[must_use]
+    pub fn unmapped_by_unwrite(&self, mapping: Mapping, blocks: Range<u64>) -> u64 {
+        let (Mapping::Data(_), Some(exposure)) = (mapping, self.exposure) else {
+            return if mapping.is_shared(self.horizon) { blocks.end - blocks.start } else { 0 };
+        };
+        let (mut first, mut unmapped) = (blocks.start, 0);
+        while first < blocks.end {
+            let len = exposure.same_doubt(first, blocks.end - first);
+            let step = FileExtent { last: FileBlock(first + len - 1), len, mapping };
+            if mapping.is_shared(self.horizon) || self.unexposed(&step) < len {
+                unmapped += len;
+            }
+            first += len;
+        }
+        unmapped
+    }
+
+    /// The number of an extent's blocks before its first exposed one.
+    fn unexposed(&self, extent: &FileExtent) -> u64 {
+        let Some(exposure) = self.exposure else { return extent.len };
+        let (first, mut skip) = (extent.first().0, 0);
+        while skip < extent.len
+            && let (Risk::None, len) = exposure.run(first + skip, extent.mapping, extent.len - skip)
+        {
+            skip += len;
+        }
+        skip
+    }
+}
+
 /// A change of a file's extents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Patch {
@@ -54,21 +109,22 @@ pub struct Patch {
     pub freed: Vec<Extent, PATCH_MAX>,
     /// Shared device extents that lose a reference, with their births.
     pub dropped: Vec<(Extent, Era), PATCH_MAX>,
-    /// One of those is only a part of its extent, so the leader may need more records for it.
+    /// Device extents that go to the quarantine, with the oldest eviction that keeps each there.
+    /// Each reaches from the first exposed block of an extent to the end of the patch's part of it.
+    pub exposed: Vec<(Extent, Era), PATCH_MAX>,
+    /// A dropped one is only a part of its extent, so the leader may need more records for it.
     pub cuts_shared: bool,
     /// Change in the number of blocks that hold data.
     pub online: i64,
     /// Change in the number of offline blocks.
     pub offline: i64,
-    /// The mount's horizon: older blocks are shared, and new ones get it as their birth.
-    pub horizon: Era,
 }
 
 /// The mapping of the block `by` blocks later in the same extent.
 fn advance(mapping: Mapping, by: u64) -> Mapping {
     match mapping {
         Mapping::Data(data) => Mapping::Data(data.plus(by)),
-        Mapping::Reserved(at) => Mapping::Reserved(BlockNo(at.0 + by)),
+        Mapping::Reserved(at, birth) => Mapping::Reserved(BlockNo(at.0 + by), birth),
         Mapping::Offline => Mapping::Offline,
         Mapping::OfflineReserved(at) => Mapping::OfflineReserved(BlockNo(at.0 + by)),
     }
@@ -93,7 +149,7 @@ impl Patch {
         first: FileBlock,
         last: FileBlock,
         change: Change,
-        horizon: Era,
+        eras: &Eras<'_>,
     ) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
@@ -102,15 +158,15 @@ impl Patch {
             new,
             freed: Vec::new(),
             dropped: Vec::new(),
+            exposed: Vec::new(),
             cuts_shared: false,
             online: 0,
             offline: 0,
-            horizon,
         };
         let (first, last) = (first.0, last.0);
         let whole = |mapping| FileExtent { last: FileBlock(last), len: last - first + 1, mapping };
         let mut filling = match change {
-            Change::Fill(at) => Some(whole(Mapping::Reserved(at))),
+            Change::Fill(at) => Some(whole(Mapping::Reserved(at, eras.eviction))),
             Change::Map(at) => {
                 patch.online += (last - first + 1) as i64;
                 Some(whole(Mapping::Data(at)))
@@ -129,7 +185,7 @@ impl Patch {
             }
             if let Some(middle) = part(extent, first, last) {
                 let dropped = patch.dropped.len();
-                patch.change(middle, change);
+                patch.change(middle, change, eras);
                 patch.cuts_shared |= patch.dropped.len() > dropped && middle != *extent;
             }
             if let Some(tail) = part(extent, last + 1, u64::MAX) {
@@ -143,29 +199,29 @@ impl Patch {
         patch
     }
 
-    /// The number of extents that it frees or drops.
+    /// The number of extents that it frees, drops or quarantines.
     #[must_use]
     pub fn released(&self) -> usize {
-        self.freed.len() + self.dropped.len()
+        self.freed.len() + self.dropped.len() + self.exposed.len()
     }
 
     /// Change in the number of reserved, unwritten blocks.
     #[must_use]
     pub fn unwritten(&self) -> i64 {
         let count = |extents: &[FileExtent]| {
-            let reserved = extents.iter().filter(|at| matches!(at.mapping, Mapping::Reserved(_)));
+            let reserved = extents.iter().filter(|at| matches!(at.mapping, Mapping::Reserved(..)));
             reserved.map(|extent| extent.len as i64).sum::<i64>()
         };
         count(&self.new) - count(&self.old)
     }
 
-    fn change(&mut self, extent: FileExtent, change: Change) {
+    fn change(&mut self, extent: FileExtent, change: Change, eras: &Eras<'_>) {
         let len = extent.len as i64;
         match (change, extent.mapping) {
-            (Change::Write, Mapping::Reserved(at)) => {
+            (Change::Write, Mapping::Reserved(at, _)) => {
                 self.online += len;
                 self.push(FileExtent {
-                    mapping: Mapping::Data(Written::new(at, self.horizon)),
+                    mapping: Mapping::Data(Written::new(at, eras.birth())),
                     ..extent
                 });
             }
@@ -174,27 +230,26 @@ impl Patch {
                 self.push(FileExtent { mapping, ..extent });
             }
             (Change::Unwrite, Mapping::Data(data @ Written { at, .. })) => {
-                let is_shared = data.is_shared(self.horizon);
+                let is_shared = data.is_shared(eras.horizon);
                 mutant!(UnwriteKeepsShared => let is_shared = false);
-                if is_shared {
-                    return self.free(extent.len, extent.mapping);
+                if is_shared || eras.unexposed(&extent) < extent.len {
+                    return self.free(&extent, eras);
                 }
                 self.online -= len;
-                self.push(FileExtent { mapping: Mapping::Reserved(at), ..extent });
+                self.push(FileExtent { mapping: Mapping::Reserved(at, eras.eviction), ..extent });
             }
-            (Change::Release, mapping @ Mapping::Data(_)) => {
-                self.free(extent.len, mapping);
+            (Change::Release, Mapping::Data(_)) => {
+                self.free(&extent, eras);
                 self.offline += len;
                 self.push(FileExtent { mapping: Mapping::Offline, ..extent });
             }
-            (Change::Punch, mapping) if mapping.is_offline() => self.free(extent.len, mapping),
-            (Change::Free | Change::Map(_), mapping) => self.free(extent.len, mapping),
+            (Change::Punch, mapping) if mapping.is_offline() => self.free(&extent, eras),
+            (Change::Free | Change::Fill(_) | Change::Map(_), _) => self.free(&extent, eras),
             (
                 Change::Write
                 | Change::Unwrite
                 | Change::Share
                 | Change::Unshare
-                | Change::Fill(_)
                 | Change::Release
                 | Change::Punch,
                 _,
@@ -202,22 +257,32 @@ impl Patch {
         }
     }
 
-    fn free(&mut self, len: u64, mapping: Mapping) {
+    fn free(&mut self, extent: &FileExtent, eras: &Eras<'_>) {
+        const ONCE: &str = "each old extent is freed at most once";
+        let FileExtent { len, mapping, .. } = *extent;
         if let Mapping::Data(_) = mapping {
             self.online -= len as i64;
         }
         if mapping.is_offline() {
             self.offline -= len as i64;
         }
-        if let Some(first) = mapping.blkno() {
-            let is_shared = mapping.is_shared(self.horizon);
-            mutant!(SharedBlocksFreed => let is_shared = false);
-            let blocks = Extent::new(first, len);
-            let is_listed = match mapping {
-                Mapping::Data(data) if is_shared => self.dropped.push((blocks, data.birth)).is_ok(),
-                _ => self.freed.push(blocks).is_ok(),
-            };
-            assert!(is_listed, "each old extent is freed at most once");
+        let Some(first) = mapping.blkno() else { return };
+
+        let blocks = Extent::new(first, len);
+        let is_shared = mapping.is_shared(eras.horizon);
+        mutant!(SharedBlocksFreed => let is_shared = false);
+        if is_shared {
+            return self.dropped.push((blocks, mapping.birth())).expect(ONCE);
+        }
+
+        let unexposed = eras.unexposed(extent);
+        mutant!(ExposedFreed => let unexposed = len);
+        let (freed, exposed) = blocks.split(unexposed);
+        if !freed.is_empty() {
+            self.freed.push(freed).expect(ONCE);
+        }
+        if let Some(exposure) = eras.exposure.filter(|_| !exposed.is_empty()) {
+            self.exposed.push((exposed, exposure.oldest_after(mapping.birth()))).expect(ONCE);
         }
     }
 

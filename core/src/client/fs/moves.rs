@@ -70,6 +70,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         may_alter(&out)?;
         self.await_fence(source)?;
+        self.await_unexposed(source, &(from..from + len))?;
         let (from, to, blocks) = (from / BLOCK, bytes.start / BLOCK, len.div_ceil(BLOCK));
         let route = Route { source, target, from, to, blocks, end: None };
         self.check_route(&route)?;
@@ -107,6 +108,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.await_fence(source)?;
         self.await_fence(target)?;
+        self.await_unexposed(source, &bytes)?;
+        if !self.task.archive().is_moving && self.task.is_at_start() && end > into.size {
+            self.await_stable_edges(target, &(into.size..end))?;
+        }
         let (from, to, blocks) = (bytes.start / BLOCK, to / BLOCK, len.div_ceil(BLOCK));
         let route = Route { source, target, from, to, blocks, end: Some(end) };
         self.check_route(&route)?;
@@ -270,7 +275,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Patch, Stop> {
         let (first, last) = (FileBlock(first), FileBlock(first + len - 1));
         let (old, _) = self.extents_near(ino, first, last)?;
-        Ok(Patch::plan(&old, first, last, change, self.cx.horizon))
+        self.plan((ino, &old), first, last, change)
     }
 
     fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {

@@ -15,7 +15,7 @@
 
 use super::access::may_alter;
 use super::data::BLOCK;
-use super::map::{Change, Patch};
+use super::map::Change;
 use super::{OpAttempt, Stop};
 use crate::client::op::archive::{
     ArchiveOp, Awaited, ByteRange, EXTENT_OFFLINE, EXTENT_UNWRITTEN, FileExtentRecord,
@@ -74,7 +74,7 @@ fn stat_record(ino: Ino, inode: &Inode) -> InodeStatRecord {
 fn extent_record(extent: &FileExtent) -> FileExtentRecord {
     let (blkno, flags) = match extent.mapping {
         Mapping::Data(Written { at, .. }) => (at.0, 0),
-        Mapping::Reserved(at) => (at.0, EXTENT_UNWRITTEN),
+        Mapping::Reserved(at, _) => (at.0, EXTENT_UNWRITTEN),
         Mapping::Offline => (0, EXTENT_OFFLINE),
         Mapping::OfflineReserved(at) => (at.0, EXTENT_OFFLINE | EXTENT_UNWRITTEN),
     };
@@ -224,7 +224,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         while first + self.task.archive().done < end {
             let from = FileBlock(first + self.task.archive().done);
             let (old, reached) = self.extents_by_unit(ino, from, FileBlock(end - 1))?;
-            let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
+            let patch = self.plan((ino, &old), from, reached, change)?;
             if patch.offline != 0 {
                 let inode = self.archived_file(ino)?;
                 self.apply_patch_as(ino, &inode, inode, &patch, false)?;

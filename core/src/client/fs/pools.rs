@@ -42,8 +42,8 @@ pub const INO_USES_MAX: usize = 72;
 /// The number of such extents at which the open transaction should be closed.
 const INO_USES_LONG: usize = INO_USES_MAX - 4;
 
-/// Maximum number of extents that one change frees.
-pub const FREED_PER_CHANGE: usize = PATCH_MAX;
+/// Maximum number of extents that one change frees. An exposed block at EOF divides one.
+pub const FREED_PER_CHANGE: usize = PATCH_MAX + 1;
 
 /// Maximum number of extents that are set aside. They leave room for a transaction that is due.
 pub(super) const ASIDE_MAX: usize = USES_MAX / 2;
@@ -370,7 +370,7 @@ impl<'m> InoPool<'m> {
 pub(in crate::client) enum DataUse {
     /// Anything that has no reserve.
     Growth,
-    /// A write that replaces shared blocks before EOF.
+    /// A write that replaces shared or exposed blocks before EOF, or a relocation that a call needs.
     Overwrite,
 }
 
@@ -551,10 +551,20 @@ impl<'m> BlockPool<'m> {
         _ = self.free.add(run);
     }
 
-    /// Frees and drops the extents of a patch; the caller has checked `has_room`.
+    /// Frees, drops and quarantines the extents of a patch; the caller has checked `has_room`.
     pub(in crate::client) fn release(&mut self, patch: &Patch) {
         patch.freed.iter().for_each(|run| self.free(*run));
-        patch.dropped.iter().for_each(|(run, birth)| self.release_run(*run, Some(*birth)));
+        for (run, birth) in &patch.dropped {
+            self.release_run(*run, Pool::Drop, *birth);
+        }
+        self.quarantine(patch);
+    }
+
+    /// Passes the exposed extents of a patch to the leader; the caller has checked `has_room`.
+    pub(in crate::client) fn quarantine(&mut self, patch: &Patch) {
+        for (run, era) in &patch.exposed {
+            self.release_run(*run, Pool::Exposed, *era);
+        }
     }
 
     /// Takes back an extent that never held data. It returns to the pool if no transaction has
@@ -570,17 +580,17 @@ impl<'m> BlockPool<'m> {
     /// Frees an extent; the caller has checked `has_room`. An extent longer than
     /// `EXTENT_BLOCKS_MAX` is split, and parts that do not fit in the list are not reported.
     pub(in crate::client) fn free(&mut self, run: Extent) {
-        self.release_run(run, None);
+        self.release_run(run, Pool::Data, Era(0));
     }
 
-    /// Drops blocks that have a birth, and frees others.
-    fn release_run(&mut self, run: Extent, birth: Option<Era>) {
+    /// Lists blocks among the freed extents, in this pool.
+    fn release_run(&mut self, run: Extent, pool: Pool, era: Era) {
         let mut left = run;
         while !left.is_empty() && self.has_room(1) {
             let (first, rest) = left.split(EXTENT_BLOCKS_MAX);
-            match birth {
-                Some(birth) => self.references.push(Pool::Drop, first, birth),
-                None => self.freed.note(first),
+            match pool.is_reference() {
+                true => self.references.push(pool, first, era),
+                false => self.freed.note(first),
             }
             left = rest;
         }

@@ -8,13 +8,15 @@
 //!   shared --set aside--> one transfer copies and writes --one change--> new blocks, and a drop
 //! ```
 //!
+//! A write to an [exposed](super::exposed) block is redirected in the same way.
+//!
 //! A few small overwrites of other data are redirected too. In place, they would have to wait until
 //! the file's first [mark](super::marks) is durable, or, if they are listed as bad, until they have
 //! lost their checksum.
 //!
 //! # Invariants
 //!
-//! * No write to a shared extent's blocks begins: see [`writable`](OpAttempt::writable).
+//! * No write to a shared or an exposed block begins: see [`writable`](OpAttempt::writable).
 //! * The file keeps its old blocks until all new ones are on the device. So a failure, a crash and
 //!   a lack of space leave the old data.
 //! * A redirect takes only the blocks of its write, so it reads only those that change in part.
@@ -63,6 +65,11 @@ impl Redirects {
         Some(BlockCopy { from: redirect.from?, to: redirect.to })
     }
 
+    /// The new blocks of the task's redirect.
+    pub(super) fn target(&self, op: OpId) -> Option<Extent> {
+        self.of(op).map(|redirect| redirect.to)
+    }
+
     /// Whether the task has a redirect.
     pub(super) fn contains(&self, op: OpId) -> bool {
         self.of(op).is_some()
@@ -90,7 +97,7 @@ impl Redirects {
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// The place to write these bytes of an extent. If they must not change there, this begins a
-    /// redirect, which may take fewer of them, and must be the only range of its transfer.
+    /// redirect, which must be the only range of its transfer. It may take fewer of the bytes.
     pub(super) fn writable(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
@@ -109,6 +116,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
         if self.replaces_withheld(ino, &bytes)? || is_shared {
             return self.redirect((ino, extent), bytes, usage);
+        }
+
+        let (is_exposed, end) = self.exposed_until((ino, extent), &bytes)?;
+        mutant!(ExposedOverwritten => let is_exposed = false);
+        let bytes = bytes.start..end;
+        if is_exposed {
+            assert!(matches!(extent.mapping, Mapping::Data(_)), "a reservation is replaced first");
+            let redirected = self.redirect((ino, extent), bytes, usage);
+            return redirected.map_err(|stop| self.note_lack_of_space(stop));
         }
 
         if self.cx.has_marks
@@ -137,7 +153,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         let place = match extent.mapping {
             Mapping::Data(data) => Place::Blocks(data.at.plus(skip)),
-            Mapping::Reserved(at) => Place::Unwritten(at.plus(skip)),
+            Mapping::Reserved(at, _) => Place::Unwritten(at.plus(skip)),
             Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
         };
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
@@ -197,7 +213,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Up to `most` free blocks in a row for a redirect.
-    fn peek_new_blocks(&mut self, most: u64, usage: DataUse) -> Result<Extent, Stop> {
+    pub(super) fn peek_new_blocks(&mut self, most: u64, usage: DataUse) -> Result<Extent, Stop> {
         if usage == DataUse::Growth || !self.cx.has_snapshots {
             return self.peek_blocks(most);
         }
@@ -213,7 +229,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Sets new blocks aside for these bytes, or for as many of the first as one run takes.
-    fn redirect(
+    pub(super) fn redirect(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
@@ -258,7 +274,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(None);
         };
 
-        let written = Written::new(to.start(), self.cx.horizon);
+        let written = Written::new(to.start(), self.eras(None).birth());
         self.patch_run(ino, first.0, to.len(), Change::Map(written)).map(Some)
     }
 

@@ -1,4 +1,5 @@
-//! Retained files: those that evicted clients have declared, and may still write.
+//! Retained files: those that evicted clients have declared, and may still write anywhere, because
+//! they have not [marked](super::marks) their overwrites.
 //!
 //! The leader sends the set before it grants a lock that such a client has held.
 //!
@@ -168,6 +169,16 @@ impl<'m> Retained<'m> {
             retained.intersect(&in_group(files.ranges().records(), &grant));
         }
         self.files = files;
+    }
+
+    /// Records that the kernel may be given pages of unstable [exposed](super::exposed) blocks.
+    pub(super) fn note_pages_in_place(&mut self) {
+        self.has_pages = true;
+    }
+
+    /// Has those dropped, because their client may have been fenced.
+    pub(in crate::client) fn drop_pages(&mut self) {
+        self.has_stale_pages |= self.has_pages;
     }
 
     /// Records that the kernel is given pages of this file.

@@ -12,7 +12,7 @@
 
 use super::access::{may_add, may_alter};
 use super::data::BLOCK;
-use super::map::{Change, Patch};
+use super::map::Change;
 use super::{OpAttempt, Stop, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{FallocateMode, Handle, OpError, Reply, Whence};
@@ -58,6 +58,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         if let Some(error) = self.task.fallocate().refused {
             self.free_preallocation(ino)?;
             return Err(error.into());
+        }
+
+        if self.task.zeroed.is_none() && self.task.is_at_start() && !self.task.changed {
+            match mode {
+                FallocateMode::AllocateKeepSize => {}
+                FallocateMode::Allocate if end <= inode.size => {}
+                FallocateMode::Allocate => self.await_stable_edges(ino, &(inode.size..end))?,
+                FallocateMode::PunchHole | FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
+                    self.await_stable_edges(ino, &(at..end))?;
+                }
+            }
         }
 
         let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
@@ -205,7 +216,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Whether there is space for all holes in a range. Checked first, so that an allocation that
     /// will fail does not exhaust the space for other tasks meanwhile.
-    /// A task that `zeroes` replaces the shared blocks too.
+    /// A task that `zeroes` replaces the shared and the exposed blocks too.
     fn has_space(
         &mut self,
         ino: Ino,
@@ -220,11 +231,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         while at <= last {
             let extent = self.extent(ino, at)?.filter(|extent| extent.first() <= last);
             let hole_end = extent.map_or(last.0 + 1, |extent| extent.first().0.max(at.0));
+            let exposure = if zeroes { self.exposure(ino)? } else { None };
             blocks += hole_end - at.0;
             at = FileBlock(extent.map_or(hole_end, |extent| extent.last.0 + 1));
             self.task.fallocate().counted = (at.0, blocks);
-            if zeroes && extent.is_some_and(|it| it.mapping.is_shared(self.cx.horizon)) {
-                self.task.fallocate().shared += at.0.min(last.0 + 1) - hole_end;
+            if let Some(extent) = extent.filter(|_| zeroes) {
+                let blocks = hole_end..at.0.min(last.0 + 1);
+                self.task.fallocate().shared +=
+                    self.eras(exposure.as_ref()).unmapped_by_unwrite(extent.mapping, blocks);
             }
         }
         if blocks > 0 {
@@ -255,7 +269,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Ok(());
             }
             let (old, reached) = self.extents_by_unit(ino, from, last)?;
-            let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
+            let patch = self.plan((ino, &old), from, reached, change)?;
             if patch.old != patch.new {
                 let inode = self.file(ino)?;
                 let bytes = from.0 * BLOCK..inode.size.min((reached.0 + 1) * BLOCK);
@@ -303,7 +317,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         while at <= last {
             match self.extent(ino, at)? {
                 Some(extent) if extent.first() <= at => {
-                    if let Mapping::Reserved(_) = extent.mapping {
+                    if let Mapping::Reserved(..) = extent.mapping {
                         self.task.fallocate().unwritten.0 += extent.last.min(last).0 + 1 - at.0;
                     }
                     at = FileBlock(extent.last.0 + 1);
@@ -367,11 +381,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             let first = FileBlock(inode.size.div_ceil(BLOCK));
             let (old, reached) = self.extents_near(ino, first, last)?;
-            let patch = Patch::plan(&old, first, reached, Change::Free, self.cx.horizon);
-            if patch.freed.is_empty() || patch.online != 0 || patch.offline != 0 {
+            let patch = self.plan((ino, &old), first, reached, Change::Free)?;
+            if patch.released() == 0 || patch.online != 0 || patch.offline != 0 {
                 return Ok(());
             }
-            if !self.cx.blocks.has_room(patch.freed.len()) {
+            if !self.cx.blocks.has_room(patch.released()) {
                 return Err(Wait::Durable.into());
             }
             self.fs.changes.clear();
@@ -381,6 +395,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             for run in &patch.freed {
                 self.cx.blocks.put_back(*run);
             }
+            self.cx.blocks.quarantine(&patch);
         }
     }
 
@@ -406,7 +421,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let start = extent.first().0 * BLOCK;
             let data = match extent.mapping {
                 Mapping::Data(_) | Mapping::Offline | Mapping::OfflineReserved(_) => true,
-                Mapping::Reserved(_) => false,
+                Mapping::Reserved(..) => false,
             };
             match whence {
                 Whence::Hole if start > from || !data => return Ok(Reply::Offset(from)),

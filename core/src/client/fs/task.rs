@@ -6,6 +6,8 @@
 use super::HOLDS_MAX;
 use super::checksums::ChecksumTask;
 use super::clones::CloneTask;
+use super::exposed::relocation::RelocationTask;
+use super::exposed::requests::ExposureTask;
 use super::marks::Overwrite;
 use super::pools::admission::Attempts;
 use super::pools::need::Since;
@@ -39,6 +41,8 @@ pub(super) enum Purpose {
     Scan(Ino),
     /// Loading a directory that a tree walk is about to open.
     Prefetch(Ino),
+    /// Relocating exposed blocks, or searching for them.
+    Relocate,
 }
 
 /// The progress of a task that loads the inodes of a directory's entries.
@@ -142,7 +146,7 @@ pub(super) struct FallocateTask {
     /// The block below which the range's holes are counted, and their number of blocks. Both walks
     /// continue after a wait, because the extents may not fit in the item cache together.
     pub(super) counted: (u64, u64),
-    /// The shared blocks below that block, which a zeroing drops.
+    /// The shared and the exposed blocks below that block, which a zeroing unmaps.
     pub(super) shared: u64,
     /// Those of them that are still to be replaced, once `has_filled_holes`.
     pub(super) unreplaced: u64,
@@ -191,6 +195,7 @@ op_states! {
     fallocate => Fallocate(FallocateTask),
     archive => Archive(ArchiveTask),
     cloning => Clone(CloneTask),
+    relocation => Relocation(RelocationTask),
     loading => Listing(Loading),
     /// The access time was found due for an update, under the shared lock.
     atime_due => Atime(bool),
@@ -260,6 +265,7 @@ pub struct Task {
     pub(super) quota: QuotaTask,
     pub(super) checksums: ChecksumTask,
     pub(super) overwrite: Option<Overwrite>,
+    pub(super) exposure: ExposureTask,
     /// The number of the oldest reading of the list of bad data that is new enough for it.
     pub(super) bad_data_reading: Option<u64>,
     pub(super) unsharing: Unsharing,
@@ -466,10 +472,23 @@ impl Task {
         *self = Task { is_first_call: self.is_first_call, ..Task::for_request() };
     }
 
+    /// The same in the middle of an attempt, which has yet to wake those that wait for its claims.
+    pub(super) fn restart_in_place(&mut self) {
+        let released = core::mem::take(&mut self.released);
+        self.restart();
+        self.released = released;
+    }
+
     /// Whether the task only loads a directory.
     #[must_use]
     pub fn is_prefetch(&self) -> bool {
         matches!(self.purpose, Purpose::Prefetch(_))
+    }
+
+    /// Whether the task relocates exposed blocks, or searches for them.
+    #[must_use]
+    pub fn relocates(&self) -> bool {
+        self.purpose == Purpose::Relocate
     }
 
     /// Handles a failed read. Returns whether the task can go on without the item.

@@ -50,6 +50,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Whether any of these bytes of a file are withheld.
+    pub(super) fn is_withheld(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<bool, Stop> {
+        Ok(self.withholding(ino, bytes)? != Withholding::None)
+    }
+
     /// Whether an overwrite of these bytes replaces withheld blocks. It fails in a file that is
     /// withheld whole, whose unlisted ranges would become readable with the last listed one gone.
     pub(super) fn replaces_withheld(&mut self, ino: Ino, bytes: &Range<u64>) -> Result<bool, Stop> {

@@ -48,7 +48,9 @@ impl Cause {
             Park::Synced { .. } | Park::Durable | Park::Committed { .. } => {
                 if engine.transactions.is_sent() { Cause::Leader } else { Cause::Device }
             }
-            Park::Fill { .. } | Park::Reading | Park::BadData => Cause::Device,
+            Park::Fill { .. } | Park::Reading | Park::BadData | Park::Relocation | Park::Copy => {
+                Cause::Device
+            }
             Park::Lock | Park::Invalidation(_) | Park::Fence => Cause::Locks,
             Park::Closing(_)
             | Park::Inos

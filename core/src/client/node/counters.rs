@@ -25,6 +25,8 @@ pub struct Counters {
     pub declarations: u64,
     /// Requests that now wait because an evicted client may still write their file.
     pub awaiting_fence: u64,
+    /// Exposed blocks that were copied to new ones.
+    pub blocks_relocated: u64,
     /// Root requests sent, which include lease renewals.
     pub roots: u64,
     /// Statfs requests sent.

@@ -13,8 +13,10 @@ use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::Park;
+use crate::format::exposure::{Evictions, ExposedSet};
 use crate::format::file_set::FileSet;
 use crate::format::reload::{Record, RestoreError, Sink};
+use crate::format::snapshots::Era;
 use crate::format::wire::message::ClientRequest;
 use crate::node::Next;
 use core::time::Duration;
@@ -67,11 +69,15 @@ impl Declarations {
     }
 
     fn send(&mut self, engine: &mut Engine<'_>, link: &mut Link<'_>) {
-        if engine.fs.declared.is_due() && !engine.transactions.is_ready() {
-            engine.fs.declared.begin_request();
+        let has_marks = engine.config.volume.has_marks();
+        if engine.fs.declared.is_due(has_marks) && !engine.transactions.is_ready() {
+            engine.fs.declared.begin_request(has_marks);
         }
         if let Some(files) = engine.fs.declared.request() {
-            self.is_sent = link.send(&ClientRequest::Declare(files));
+            self.is_sent = link.send(&match engine.fs.declared.promises_marks() {
+                true => ClientRequest::DeclareMarked(files),
+                false => ClientRequest::Declare(files),
+            });
             engine.counters.declarations += u64::from(self.is_sent);
         }
     }
@@ -100,11 +106,23 @@ impl Declarations {
         has_released
     }
 
-    /// Saves the declaration and the retained files.
+    /// The same for the files that may have exposed blocks. Those that it releases may have doubts.
+    #[must_use]
+    pub(super) fn on_exposed_files(files: ExposedSet, engine: &mut Engine<'_>) -> bool {
+        let has_released = engine.fs.exposed.replace(files, &mut engine.locks);
+        if has_released {
+            engine.fs.retained.drop_pages();
+            engine.slots.wake(|park| *park == Park::Relocation);
+        }
+        has_released
+    }
+
+    /// Saves the declaration, and the retained and the exposed files.
     pub(super) fn save(&self, engine: &Engine<'_>, sink: &mut Sink<'_>) {
         if self.is_enabled {
             engine.fs.declared.save(sink);
             engine.fs.retained.save(&engine.locks, sink);
+            engine.fs.exposed.save(sink);
         }
     }
 
@@ -118,6 +136,10 @@ impl Declarations {
         match *record {
             Record::Declarations { is_recorded } => engine.fs.declared.restore(is_recorded),
             Record::Declared { files } => engine.fs.declared.restore_range(files)?,
+            Record::Exposed { files, oldest, newest } => {
+                let evictions = Evictions { oldest: Era(oldest), newest: Era(newest) };
+                engine.fs.exposed.restore(files, evictions)?;
+            }
             _ => engine.fs.retained.restore(&engine.locks, record)?,
         }
         Ok(())

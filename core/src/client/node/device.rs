@@ -8,6 +8,8 @@
 
 use super::Mount;
 use super::link::device_check::DeviceCheck;
+use super::slots::Park;
+use crate::client::fs::exposed::copier::{self, Copier};
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
@@ -24,20 +26,27 @@ use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
 const TAG_READER: u64 = 0;
 const TAG_TRANSACTION: u64 = TAG_READER + Reader::TAGS;
 const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
-const TAG_DISCARD: u64 = TAG_JOURNAL + Journal::TAGS;
+const TAG_COPIER: u64 = TAG_JOURNAL + Journal::TAGS;
+const TAG_DISCARD: u64 = TAG_COPIER + Copier::TAGS;
 pub(super) const TAG_WATCHER: u64 = TAG_DISCARD + 1;
 pub(super) const TAG_DEVICE_CHECK: u64 = TAG_WATCHER + Watcher::TAGS;
 const TAG_COMPACT: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 
-/// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
-const FLUSHES_MAX: usize = 2 + AT_ONCE_MAX as usize;
+/// Maximum concurrent flushes: the transaction's, the journal's, the copier's, and one per
+/// compaction.
+const FLUSHES_MAX: usize = 3 + AT_ONCE_MAX as usize;
 
 /// The most writes, flushes and discards that a mount has in flight. A write barrier may hold them
 /// all until the leader has answered, so the platform's queue needs room for reads beyond them.
 pub const WRITES_IN_FLIGHT_MAX: u32 = {
     let (transaction, journal) = (run_blocks::WRITES_MAX, run_blocks::WRITES_MAX + 1);
     let discard = 1;
-    transaction + journal + compact::IN_FLIGHT_MAX + FLUSHES_MAX as u32 + discard
+    transaction
+        + journal
+        + copier::BATCH_MAX
+        + compact::IN_FLIGHT_MAX
+        + FLUSHES_MAX as u32
+        + discard
 };
 
 /// Concurrent flushes.
@@ -74,6 +83,8 @@ impl<'m> Mount<'m> {
                 writes.then(|| self.engine.transactions.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_TRANSACTION))
+            } else if let Some(request) = writes.then(|| self.poll_copier()).flatten() {
+                Action::Block(tagged(request, TAG_COPIER))
             } else if let Some(request) =
                 writes.then(|| self.engine.compactor.poll_request()).flatten()
             {
@@ -93,6 +104,27 @@ impl<'m> Mount<'m> {
             self.actions.push(action);
         }
         Next::Idle
+    }
+
+    /// The copier's next request. Its writes are first writes of file data.
+    fn poll_copier(&mut self) -> Option<BlockRequest<'m>> {
+        let request =
+            self.engine.fs.relocations.copier.poll_request(self.engine.has_write_behind)?;
+        if let BlockOp::Write(..) = request.op {
+            self.initializing.on_issued();
+        }
+        Some(request)
+    }
+
+    fn on_copier(&mut self, done: Completion<'m>) {
+        if let BlockOp::Write(..) = done.op {
+            self.initializing.on_completed(done.result.is_ok());
+        }
+        let copier = &mut self.engine.fs.relocations.copier;
+        copier.handle_completion(done);
+        if copier.has_outcome() {
+            self.engine.slots.wake(|park| *park == Park::Copy);
+        }
     }
 
     /// Whether a flush has failed since the last call. The device may have lost any recent write.
@@ -144,7 +176,8 @@ impl<'m> Mount<'m> {
                 }
                 self.engine.transactions.handle_completion(untagged(done, TAG_TRANSACTION));
             }
-            TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
+            TAG_JOURNAL..TAG_COPIER => self.on_journal(now, untagged(done, TAG_JOURNAL)),
+            TAG_COPIER..TAG_DISCARD => self.on_copier(untagged(done, TAG_COPIER)),
             TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.engine.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
             TAG_DEVICE_CHECK..TAG_COMPACT => {

@@ -13,6 +13,9 @@ use crate::{file_locks, lock};
 use core::fmt;
 use core::time::Duration;
 
+/// The slots for tasks that relocate exposed blocks. No long deletion delays those.
+pub(super) const RELOCATIONS_MAX: u32 = 1;
+
 /// Sizes of a mount's pools.
 ///
 /// To get their memory use, call [`Mount::carve`](super::Mount::carve) with a measuring arena.
@@ -155,7 +158,7 @@ impl MountLimits {
         reader: ReaderLimits,
     ) -> MountLimits {
         let (deletions, prefetches) = (2, active / 16);
-        let ops = requests + deletions + prefetches + 1;
+        let ops = requests + deletions + prefetches + RELOCATIONS_MAX + 1;
         let holds = ops * fs::HOLDS_MAX as u32;
         // As many idle locks as the active operations, the deletions and one more can hold,
         // plus `more_idle`.
@@ -211,7 +214,7 @@ impl MountLimits {
         self.locks.validate().map_err(LimitsError::Locks)?;
         // Forget requests use one operation id beyond the slots.
         let ops = self.requests.saturating_add(self.deletions).saturating_add(1);
-        if self.locks.ops < ops.saturating_add(self.prefetches)
+        if self.locks.ops < ops.saturating_add(self.prefetches).saturating_add(RELOCATIONS_MAX)
             || self.locks.holds_per_op < fs::HOLDS_MAX as u32
         {
             return Err(LimitsError::Holds);

@@ -19,12 +19,13 @@ use super::space::Space;
 use super::{Lifecycle, Mount, Violation, orphans, unsharing};
 use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
+use crate::format::exposure::ExposedSet;
 use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
     ActivityQuery, ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord,
-    LockNotify, ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest,
-    SettingsNotice, ShardGrant,
+    LockNotify, ManifestRoot, Outcome, PassRecord, Preempt, RelocationRecord, RootNow,
+    ServerAnswer, ServerRequest, SettingsNotice, ShardGrant,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{Seq, Term};
@@ -67,6 +68,8 @@ enum Received {
     Settings(SettingsNotice),
     Preempt(Preempt),
     Activity(ActivityQuery),
+    Relocate(RelocationRecord),
+    RelocateAll(PassRecord),
 }
 
 impl<'m> Mount<'m> {
@@ -95,6 +98,7 @@ impl<'m> Mount<'m> {
                         self.snapshots.forget(&mut self.engine);
                         unsharing::on_answer(Err(ErrorCode::Busy), &mut self.engine.slots);
                         self.trimmer.handle_new_leader();
+                        self.relocator.on_new_leader(&mut self.engine);
                         self.bad_blocks.on_new_leader();
                         file_locks::on_new_leader(&mut self.engine, &self.link);
                     }
@@ -210,7 +214,10 @@ impl<'m> Mount<'m> {
             ServerAnswer::SnapshotsTime(time_ns) => self.snapshots.on_time(time_ns, engine),
             ServerAnswer::Unshare(it) => unsharing::on_answer(Ok(it.blocks), &mut engine.slots),
             ServerAnswer::MountSnapshot => self.snapshots.on_held(),
-            ServerAnswer::Declare => self.declarations.on_recorded(engine),
+            ServerAnswer::Declare | ServerAnswer::DeclareMarked => {
+                self.declarations.on_recorded(engine)
+            }
+            ServerAnswer::AskRelocation => self.relocator.on_answered(now, None, engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
             ServerAnswer::Trim(loan) => self.trimmer.handle_loan(now, &loan)?,
             ServerAnswer::ReportWaiters(refused) => self.waiters.on_refused(&refused),
@@ -295,6 +302,8 @@ impl<'m> Mount<'m> {
             Received::Quiesce(ms) => self.freeze.on_quiesce(now, ticket, *ms, mount, engine, link),
             Received::Unfreeze => self.freeze.on_unfreeze(ticket, engine, link),
             Received::Preempt(it) => self.reservation.on_preempt_request(ticket, *it, link),
+            Received::Relocate(blocks) => self.relocator.on_request(ticket, blocks, mount, link),
+            Received::RelocateAll(pass) => self.relocator.on_pass(ticket, pass, mount, link),
             Received::Activity(query) => {
                 self.profile.on_query(now, ticket, query);
                 // Only its answer acknowledges it, so a reload waits for that.
@@ -425,7 +434,8 @@ impl<'m> Mount<'m> {
                 }
             }
             Kind::Unshare => unsharing::on_answer(Err(error), &mut self.engine.slots),
-            Kind::Declare => self.declarations.on_refused(later),
+            Kind::Declare | Kind::DeclareMarked => self.declarations.on_refused(later),
+            Kind::AskRelocation => self.relocator.on_answered(now, Some(error), &mut self.engine),
             Kind::Trim => self.trimmer.on_refused(now, error),
             // These are sent again.
             Kind::ReportWaiters | Kind::WatchWaiters | Kind::ReportTrouble => {}
@@ -522,6 +532,14 @@ fn read_request(
             }
             Received::Executed(Ok(ClientAnswer::RetainedFiles))
         }
+        ServerRequest::ExposedFiles(files) => {
+            if Declarations::on_exposed_files(ExposedSet::of(files), engine) {
+                orphans.restart_scan(now);
+            }
+            Received::Executed(Ok(ClientAnswer::ExposedFiles))
+        }
+        ServerRequest::Relocate(blocks) => Received::Relocate(blocks),
+        ServerRequest::RelocateAll(pass) => Received::RelocateAll(pass),
         ServerRequest::VersionsNotify(are_reliable) => {
             engine.fs.unchanged.on_notice(are_reliable == 1);
             Received::Executed(Ok(ClientAnswer::VersionsNotify))

@@ -25,6 +25,8 @@ fn park_name(park: &Park) -> &'static str {
         Park::Declared => "declaration",
         Park::Snapshots => "snapshots",
         Park::Fence => "fence",
+        Park::Relocation => "relocation",
+        Park::Copy => "data-io",
         Park::Invalidation(_) => "kernel-invalidation",
         Park::Closing(_) => "file-lock-release",
         Park::Busy => "other-request",

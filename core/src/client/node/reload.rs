@@ -124,6 +124,7 @@ impl Mount<'_> {
             statfs: _,
             scans: _,
             quotas: _,
+            relocator: _,
             compaction: _,
             freeze: _,
             snapshots: _,
@@ -231,6 +232,7 @@ impl Mount<'_> {
             | Record::Declared { .. }
             | Record::Retention { .. }
             | Record::Retained { .. }
+            | Record::Exposed { .. }
             | Record::RetainedExempt { .. } => self.declarations.restore(record, engine)?,
             Record::StaleRetry { pid, at } => self.retries.expect_retry(at, pid),
         }

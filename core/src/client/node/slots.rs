@@ -29,7 +29,7 @@
 //!   list. Only the others are sorted by an index. A queue is the union of both.
 //! * One user cannot take all slots: see [`FairShare`].
 
-use super::MountLimits;
+use super::limits::{MountLimits, RELOCATIONS_MAX};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::fs::{Task, Wait};
 use crate::client::items::{Key, Range};
@@ -71,6 +71,10 @@ pub(super) enum Park {
     Declared,
     /// The end of the wait for an evicted client that may still write its file.
     Fence,
+    /// The end of a relocation of exposed blocks, or space for one.
+    Relocation,
+    /// The end of its copy of such blocks.
+    Copy,
     /// The end of a freeze.
     Frozen,
     /// Something that quotas need.
@@ -100,7 +104,7 @@ pub(super) enum Park {
 }
 
 /// The reasons to wait that have a queue of their own. All others share one, which is searched.
-const QUEUED: [Park; 14] = [
+const QUEUED: [Park; 15] = [
     Park::Lock,
     Park::Busy,
     Park::Durable,
@@ -111,6 +115,7 @@ const QUEUED: [Park; 14] = [
     Park::Blocks,
     Park::Declared,
     Park::Fence,
+    Park::Relocation,
     Park::Frozen,
     Park::Statfs,
     Park::Account,
@@ -125,7 +130,12 @@ impl Park {
         mutant!(WaiterStaysActive => return true);
         matches!(
             self,
-            Park::Fill { .. } | Park::Batch | Park::Reading | Park::BadData | Park::Until(_)
+            Park::Fill { .. }
+                | Park::Batch
+                | Park::Reading
+                | Park::BadData
+                | Park::Copy
+                | Park::Until(_)
         )
     }
 }
@@ -376,9 +386,10 @@ pub(super) struct Slots<'m> {
     requests_allowed: u32,
     deletions_max: u32,
     active_max: u32,
-    /// Background tasks, and how many of them prefetch.
+    /// Background tasks, and how many of them prefetch and relocate.
     deletions: u32,
     prefetches: u32,
+    relocations: u32,
     prefetches_max: u32,
     /// No deletion may begin.
     are_deletions_paused: bool,
@@ -390,7 +401,7 @@ pub(super) struct Slots<'m> {
 
 impl<'m> Slots<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, limits: &MountLimits) -> Result<Self, ArenaFull> {
-        let count = limits.requests + limits.deletions + limits.prefetches;
+        let count = limits.requests + limits.deletions + limits.prefetches + RELOCATIONS_MAX;
         Ok(Slots {
             states: Indexed::carve(arena, count)?,
             bodies: arena.lazy(count)?,
@@ -402,6 +413,7 @@ impl<'m> Slots<'m> {
             active_max: limits.active,
             deletions: 0,
             prefetches: 0,
+            relocations: 0,
             prefetches_max: limits.prefetches,
             are_deletions_paused: false,
             active: 0,
@@ -418,7 +430,7 @@ impl<'m> Slots<'m> {
 
     /// Total number of slots.
     pub(super) fn count(&self) -> u32 {
-        self.requests_max + self.deletions_max + self.prefetches_max
+        self.requests_max + self.deletions_max + self.prefetches_max + RELOCATIONS_MAX
     }
 
     /// Accepts a request if its user's share allows. An urgent request may take any slot, including
@@ -476,6 +488,12 @@ impl<'m> Slots<'m> {
         self.enter_background(Ino(0), task);
     }
 
+    /// Begins a task that relocates, while there is no other. It is a background task of inode 0.
+    pub(super) fn begin_relocation(&mut self, task: Task) {
+        self.relocations += 1;
+        self.enter_background(Ino(0), task);
+    }
+
     /// A prefetch in progress.
     pub(super) fn find_prefetch(&self) -> Option<usize> {
         self.slots(DELETIONS).find(|at| self.bodies[*at].task.is_prefetch())
@@ -488,7 +506,8 @@ impl<'m> Slots<'m> {
 
     /// Whether a deletion could begin.
     pub(super) fn has_room_for_deletion(&self) -> bool {
-        self.deletions - self.prefetches < self.deletions_max && !self.are_deletions_paused
+        self.deletions - self.prefetches - self.relocations < self.deletions_max
+            && !self.are_deletions_paused
     }
 
     /// Sets whether new deletions and other background tasks must wait.
@@ -501,9 +520,10 @@ impl<'m> Slots<'m> {
         self.states.slots_end() as usize
     }
 
-    /// A deletion or other background task whose stage matches `sort`.
+    /// A background task that no call waits for, and whose stage matches `sort`.
     pub(super) fn find_background(&self, sort: impl Fn(Stage) -> bool) -> Option<usize> {
-        self.slots(DELETIONS).find(|at| sort(self.state(*at).stage))
+        let mut unawaited = self.slots(DELETIONS).filter(|at| !self.bodies[*at].task.relocates());
+        unawaited.find(|at| sort(self.state(*at).stage))
     }
 
     /// Inodes that are being deleted.
@@ -539,6 +559,7 @@ impl<'m> Slots<'m> {
         let state = self.states.remove(at as u32);
         self.deletions -= u32::from(state.request.is_none());
         self.prefetches -= u32::from(self.bodies[at].task.is_prefetch());
+        self.relocations -= u32::from(self.bodies[at].task.relocates());
         self.active -= u32::from(state.is_active);
         self.leave(at, &state);
         self.bodies[at].request.buffer.take()
@@ -664,7 +685,7 @@ impl<'m> Slots<'m> {
     pub(super) fn park(&mut self, at: usize, wait: Wait) {
         // These waits may outlast an invalidation of the kernel's caches.
         self.body(at).has_awaited_lock |=
-            matches!(wait, Wait::Lock(_) | Wait::Fence | Wait::Snapshots);
+            matches!(wait, Wait::Lock(_) | Wait::Fence | Wait::Relocation | Wait::Snapshots);
         let park = match wait {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
@@ -678,6 +699,8 @@ impl<'m> Slots<'m> {
             Wait::Account => Park::Account,
             Wait::Declared => Park::Declared,
             Wait::Fence => Park::Fence,
+            Wait::Relocation => Park::Relocation,
+            Wait::Copy => Park::Copy,
             Wait::BadData => Park::BadData,
             Wait::Unshare => Park::Unshare,
             Wait::Snapshots => Park::Snapshots,
@@ -876,9 +899,12 @@ impl<'m> Slots<'m> {
         self.oldest_parked(sort).is_some()
     }
 
-    /// Whether any operation waits for a thaw or a fence, which can take any time.
+    /// Whether any operation waits for a thaw, a fence or a relocation, which can take any time.
     pub(super) fn has_suspended(&self) -> bool {
-        self.lengths.parked(|park| matches!(park, Park::Frozen | Park::Fence)).next().is_some()
+        self.lengths
+            .parked(|park| matches!(park, Park::Frozen | Park::Fence | Park::Relocation))
+            .next()
+            .is_some()
     }
 
     /// Number of operations whose wait matches `sort`.

@@ -130,7 +130,12 @@ impl Mount<'_> {
             block_waits: self.engine.reader.counters().waits,
             compaction: self.engine.compactor.counters(),
             journal: self.engine.journal.counters(),
-            awaiting_fence: self.engine.slots.waiting(|park| *park == Park::Fence) as u64,
+            awaiting_fence: self
+                .engine
+                .slots
+                .waiting(|park| matches!(park, Park::Fence | Park::Relocation))
+                as u64,
+            blocks_relocated: self.engine.fs.relocations.blocks,
             ..self.engine.counters
         }
     }

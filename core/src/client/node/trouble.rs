@@ -79,8 +79,10 @@ pub(super) struct Trouble {
 /// Notes whether an attempt has made progress. `edits` is the count of edits before it.
 #[inline]
 pub(super) fn on_attempt(at: usize, step: &Step, edits: u64, engine: &mut Engine<'_>) {
-    if matches!(step, Step::Done(_) | Step::Transfer(_) | Step::Wait(Wait::Fill { .. }))
-        || engine.items.edits() != edits
+    if matches!(
+        step,
+        Step::Done(_) | Step::Transfer(_) | Step::Wait(Wait::Fill { .. } | Wait::Copy)
+    ) || engine.items.edits() != edits
     {
         mutant!(StallHiddenByOthers => for other in 0..engine.slots.high_water() {
             engine.slots.body(other).idle_ms = 0;

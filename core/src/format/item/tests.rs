@@ -66,7 +66,7 @@ fn extents() -> impl Strategy<Value = FileExtent> {
                 len: len.min(last + 1),
                 mapping: match kind {
                     0 => Mapping::Data(Written::exclusive(at)),
-                    1 => Mapping::Reserved(at),
+                    1 => Mapping::Reserved(at, Era(0)),
                     2 => Mapping::Offline,
                     _ => Mapping::OfflineReserved(at),
                 },

@@ -37,6 +37,7 @@ mod orphan;
 mod partial_grant;
 mod pin;
 mod quota;
+mod relocation;
 mod reservation;
 mod settings;
 mod snapshot_mount;
@@ -73,6 +74,7 @@ pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use partial_grant::{Exclusions, PartialGrant};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
 pub use quota::{ShardGrant, ShardRecord};
+pub use relocation::{PassRecord, RELOCATION_BLOCKS_MAX, RelocationRecord};
 pub use reservation::{Preempt, PreemptRecord, Registered, RegisteredRecord, ReservationKey};
 #[cfg(test)]
 pub(super) use settings::samples as settings_samples;
@@ -108,7 +110,10 @@ use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
 use crate::format::bad_data::BadRange;
-use crate::format::features::{INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS};
+use crate::format::exposure::ExposedRanges;
+use crate::format::features::{
+    INCOMPAT_OVERWRITE_CHECKSUMS, INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
+};
 use crate::format::file_set::FileRanges;
 use crate::format::health_block::{KnownReplica, StoredHealth};
 use crate::format::incident::Incident;
@@ -480,6 +485,20 @@ messages! {
         /// * Errors: `Busy` while the leader loads it; `Io` if it cannot be read.
         GetStoredHealth = 65, ONE.term_scoped().for_admin(),
             () -> (stored: &'p StoredHealth);
+        /// As [`Kind::Declare`], from a client that marks every overwrite in place, and has no
+        /// other one in flight.
+        ///
+        /// * Request: up to 32 `FileRange`s.
+        /// * Reply: nothing, once the declaration is durable.
+        DeclareMarked = 66, ONE.mounted().on_volume(INCOMPAT_OVERWRITE_CHECKSUMS),
+            (files: FileRanges<'p>) -> ();
+        /// Asks for a [`Kind::Relocate`] on another mount, because this one is read-only.
+        ///
+        /// * Request: a `RelocationRecord`.
+        /// * Reply: nothing, once that mount has answered.
+        /// * Errors: `NotFound` if no mount can write; `Io` if a block cannot be copied; `NoSpace`;
+        ///   `Busy` if the request must be repeated later.
+        AskRelocation = 67, ONE.term_scoped().mounted(), (blocks: RelocationRecord) -> ();
     }
 
     /// A request from the server.
@@ -588,6 +607,24 @@ messages! {
         ///   if the grant excludes the group's n-th inode.
         /// * Reply: nothing, immediately.
         PartialGrant = 150, ONE.term_scoped(), (grant: PartialGrant) -> ();
+        /// Replaces the set of files that may have exposed blocks. Sent only on a volume with the
+        /// feature `overwrite-checksums`, whenever [`Kind::RetainedFiles`] is.
+        ///
+        /// * Request: up to 32 `ExposedRange`s.
+        /// * Reply: nothing, immediately.
+        ExposedFiles = 151, ONE.term_scoped(), (files: ExposedRanges<'p>) -> ();
+        /// Asks the client to relocate some blocks of a file.
+        ///
+        /// * Request: a `RelocationRecord`.
+        /// * Reply: nothing, once it is durable that none of them is exposed.
+        /// * Errors: `Io` if a block cannot be copied; `NoSpace`; `Busy` if the client cannot now.
+        Relocate = 152, ONE.term_scoped(), (blocks: RelocationRecord) -> ();
+        /// Asks the client to count, or to relocate, all exposed blocks that are written.
+        ///
+        /// * Request: a `PassRecord`.
+        /// * Reply: the number of those blocks, once their relocation is durable.
+        /// * Errors: as for [`Kind::Relocate`].
+        RelocateAll = 153, ONE.term_scoped(), (pass: PassRecord) -> (blocks: u64);
     }
 }
 

@@ -12,22 +12,24 @@ use super::message::{
     FREED_MAX, FenceConfirmation, FileLockList, FileLockRecord, FreezeReport, FreezeRequest,
     FreezeResult, HELD_LOCKS_MAX, Health, HeldLocks, HeldLocksRecord, HeldRecord, HoldersRecord,
     INOS_MAX, InoSet, Inos, LOAN_EXTENTS_MAX, Loan, LoanRequest, LockNotify, LockRecord,
-    LockWaitRecord, OUTPUTS_MAX, Outcome, PartialGrant, Payload, Pin, PinRequest, Pool, PoolPart,
-    PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow, RunRecord, ScrubRecord,
-    ServerAnswer, ServerRequest, Statfs, Status, Transaction, TransactionDone, TrimLoan,
-    TrimRequest, USED_MAX, Verdict, WaitList,
+    LockWaitRecord, OUTPUTS_MAX, Outcome, PartialGrant, PassRecord, Payload, Pin, PinRequest, Pool,
+    PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RelocationRecord, RootNow,
+    RunRecord, ScrubRecord, ServerAnswer, ServerRequest, Statfs, Status, Transaction,
+    TransactionDone, TrimLoan, TrimRequest, USED_MAX, Verdict, WaitList,
 };
 use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
     Part, Party, RECORD_MAGIC, RecordHeader,
 };
 use crate::format::bad_data::BadRange;
+use crate::format::exposure::{Evictions, ExposedRange, ExposedRanges};
 use crate::format::extent::Extent;
 use crate::format::file_set::FileRanges;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::quorum::{BootId, HostId};
 use crate::format::records::ManifestEntry;
-use crate::format::{BlockNo, ClientId, CommitNo, Field, Record, RunId, Seq, Term};
+use crate::format::snapshots::Era;
+use crate::format::{BlockNo, ClientId, CommitNo, Field, Ino, Record, RunId, Seq, Term};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::format;
@@ -192,6 +194,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     }
     vectors.insert("request declare", payload(&ClientRequest::Declare(files())));
     vectors.insert("answer declare", payload(&ServerAnswer::Declare));
+    vectors.extend(relocation_messages());
     vectors.extend(settings_messages());
     vectors.extend(reservation_messages());
     vectors.extend(health_and_freeze());
@@ -210,6 +213,26 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(greeting_records());
     vectors.extend(frames());
     vectors
+}
+
+fn relocation_messages() -> [(&'static str, Vec<u8>); 10] {
+    let ranges = [ExposedRange::new(Ino(5), Ino(9), Evictions { oldest: Era(2), newest: Era(3) })];
+    let exposed = ExposedRanges::parse(ranges.as_bytes()).unwrap();
+    let blocks =
+        RelocationRecord { ino: 5.into(), first: 256.into(), blocks: 16.into(), reserved: [0; 4] };
+    let pass = PassRecord { ino_end: 10.into(), era: 2.into(), counts_only: 1, reserved: [0; 3] };
+    [
+        ("request declaremarked", payload(&ClientRequest::DeclareMarked(files()))),
+        ("answer declaremarked", payload(&ServerAnswer::DeclareMarked)),
+        ("request askrelocation", payload(&ClientRequest::AskRelocation(blocks))),
+        ("answer askrelocation", payload(&ServerAnswer::AskRelocation)),
+        ("request exposedfiles", payload(&ServerRequest::ExposedFiles(exposed))),
+        ("answer exposedfiles", payload(&ClientAnswer::ExposedFiles)),
+        ("request relocate", payload(&ServerRequest::Relocate(blocks))),
+        ("answer relocate", payload(&ClientAnswer::Relocate)),
+        ("request relocateall", payload(&ServerRequest::RelocateAll(pass))),
+        ("answer relocateall", payload(&ClientAnswer::RelocateAll(17))),
+    ]
 }
 
 fn client_requests<'p>(

@@ -24,12 +24,15 @@
 //!   or an external [fence](super::fence). Elapsed time is not a confirmation. The files that it
 //!   has declared, or without a declaration its write locks on inode groups, are retained until the
 //!   same confirmation, or for the I/O lifetime. All other locks are released when the eviction is
-//!   durable.
+//!   durable. A client that has marked its overwrites retains nothing. Its files are
+//!   [exposed](crate::format::exposure) until the confirmation.
+//! * No eviction begins while a snapshot is being created. The client may have overwritten blocks
+//!   that count as shared until that snapshot has failed.
 //! * A reboot never removes a client that still responds or is not yet evicted. If two hosts [share
 //!   a machine-id](super::duplicate_machine_id), both keep running and neither fences the other.
 
 use super::Clients;
-use super::members::{Member, MemberState, Retention};
+use super::members::{Member, MemberState, Relocation, Retention};
 use crate::format::ClientId;
 use crate::mutant;
 use crate::node::Next;
@@ -48,6 +51,7 @@ impl Clients<'_> {
     pub(in crate::server) fn step_evictions(
         &mut self,
         now: Instant,
+        is_creating_snapshot: bool,
         locks: &mut LockServices<'_>,
         table: &mut Table<'_>,
     ) -> Next {
@@ -80,10 +84,14 @@ impl Clients<'_> {
                     Work::UpdateRecord(RecordUpdate::DuplicateMachineId)
                 }
                 MemberState::Evicting(_) if member.awaits_epoch_write() => continue,
+                MemberState::Evicting(_) if is_creating_snapshot => continue,
                 MemberState::Evicting(_) => Work::Evict(EvictState::default()),
                 MemberState::Evicted(_) if is_fenced() => Work::Farewell,
                 MemberState::Evicted(eviction) if eviction.retention == Retention::Inactive => {
                     Work::UpdateRecord(RecordUpdate::RetentionOver)
+                }
+                MemberState::Evicted(eviction) if eviction.relocation == Relocation::Done => {
+                    Work::UpdateRecord(RecordUpdate::Relocated)
                 }
                 MemberState::Evicted(_)
                 | MemberState::Mounted { .. }
@@ -129,6 +137,13 @@ impl Clients<'_> {
     pub(in crate::server) fn on_retention_over(&mut self, client: ClientId) {
         if let Some(eviction) = self.members.find(client).and_then(Member::eviction_mut) {
             eviction.retention = Retention::Over;
+        }
+    }
+
+    /// Called when it is durable that an evicted client's exposed blocks are relocated.
+    pub(in crate::server) fn on_relocation_recorded(&mut self, client: ClientId) {
+        if let Some(eviction) = self.members.find(client).and_then(Member::eviction_mut) {
+            eviction.relocation = Relocation::Recorded;
         }
     }
 }

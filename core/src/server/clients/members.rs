@@ -1,6 +1,6 @@
 //! The membership table: the clients that have a record, and the state of each.
 
-use super::retained_files::RetainedFiles;
+use super::retained_files::{RetainedFiles, Usage};
 use super::version_notices::Recipient;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::file_set::FileSet;
@@ -43,6 +43,9 @@ pub(in crate::server) struct Eviction {
     pub(in crate::server) retention: Retention,
     /// The slot of its declared files in [`RetainedFiles`], while they are retained.
     pub(in crate::server) files_slot: Option<u8>,
+    /// The era that it has begun. 0 if the client did not mark, so that its files are retained.
+    pub(in crate::server) era: Era,
+    pub(in crate::server) relocation: Relocation,
     /// Its quarantined blocks.
     pub(in crate::server) quarantined: u64,
     /// The earliest time of the next fence attempt.
@@ -64,6 +67,21 @@ pub(in crate::server) enum Retention {
     UntilFenced,
     /// Its record shows that the wait has ended.
     Over,
+}
+
+/// What has become of the written blocks that an evicted client has
+/// [exposed](crate::format::exposure).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::server) enum Relocation {
+    /// Files may have some.
+    #[default]
+    Due,
+    /// The pass in progress covers them.
+    Begun,
+    /// No file has any.
+    Done,
+    /// Its record shows that too, or it has declared no file.
+    Recorded,
 }
 
 /// A client with a record.
@@ -92,8 +110,9 @@ pub(in crate::server) struct Member {
     pub(in crate::server) is_journal_unreadable: bool,
     /// An operator has since asked to discard the unreadable entries.
     pub(in crate::server) discards_journal: bool,
-    /// The version of the retained files that it was last sent; 0 if none.
+    /// The versions of the retained and of the exposed files that it was last sent; 0 if none.
     pub(in crate::server) files_sent: u64,
+    pub(in crate::server) exposed_sent: u64,
     /// The time at which a failed eviction is retried.
     pub(in crate::server) retry_at: Option<Instant>,
     /// The time at which a client from another boot of its machine appeared.
@@ -106,6 +125,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) fence_waiter: Option<Asked>,
     /// Whether it is owed a notice about data versions.
     pub(in crate::server) versions: Recipient,
+    /// It has greeted this leader as a read-only mount.
+    pub(in crate::server) is_read_only: bool,
     /// It has requested or recovered a write lock in this term.
     pub(in crate::server) is_writer: bool,
     /// The query that gets its next report of activity.
@@ -257,6 +278,21 @@ impl Member {
         self.eviction().is_some_and(|eviction| eviction.retention == Retention::Over)
     }
 
+    /// Whether it is evicted, and files may have written blocks that it has exposed.
+    pub(in crate::server) fn needs_relocation(&self) -> bool {
+        matches!(self.state, MemberState::Evicted(it)
+            if it.era > Era(0) && matches!(it.relocation, Relocation::Due | Relocation::Begun))
+    }
+
+    /// Whether it is evicted, and can write no block that a snapshot would have.
+    pub(in crate::server) fn is_harmless(&self) -> bool {
+        let is_relocated =
+            |it: &Eviction| matches!(it.relocation, Relocation::Done | Relocation::Recorded);
+        mutant!(ExposedInSnapshot => let is_relocated = |it: &Eviction| it.era > Era(0));
+        self.was_evicted()
+            && (self.is_retention_over() || self.eviction().is_some_and(is_relocated))
+    }
+
     /// Called when the deletion of its record begins.
     pub(in crate::server) fn begin_leaving(&mut self) {
         assert!(!self.is_evicting(), "a client that is being evicted has no session");
@@ -299,11 +335,13 @@ impl Member {
             is_journal_unreadable: false,
             discards_journal: false,
             files_sent: 0,
+            exposed_sent: 0,
             retry_at: None,
             rebooted_at: None,
             is_fenced: false,
             is_preemptible: false,
             fence_waiter: None,
+            is_read_only: false,
             is_writer: false,
             versions: Recipient::Absent,
             activity_waiter: None,
@@ -385,19 +423,38 @@ impl<'m> Members<'m> {
         Seq(first.0.saturating_sub(1))
     }
 
-    /// Retains the declared files of an evicted client, unless the wait for it has ended.
-    pub(in crate::server) fn retain_files(&mut self, client: ClientId, files: &FileSet) {
+    /// Keeps the declared files of a client whose eviction has begun this era, unless the wait for
+    /// it has ended.
+    pub(in crate::server) fn retain_files(&mut self, client: ClientId, files: &FileSet, era: Era) {
         let mut members = self.members[..self.len].iter_mut();
         let member = members.find(|it| it.client == client && !it.is_retention_over());
-        if let Some(eviction) = member.and_then(Member::eviction_mut) {
+        let Some(eviction) = member.and_then(Member::eviction_mut) else { return };
+        eviction.era = era;
+        if era > Era(0) && files.is_empty() {
+            eviction.relocation = Relocation::Recorded;
+        } else {
             eviction.files_slot = Some(self.retained.add(eviction.files_slot, files));
         }
     }
 
-    /// Brings the union of the retained files up to date.
+    /// Brings the sets of the retained and of the exposed files up to date.
     pub(in crate::server) fn update_retained(&mut self) {
-        let members = self.members[..self.len].iter();
-        self.retained.update(members.filter_map(|member| member.eviction()?.files_slot));
+        let evictions = self.members[..self.len].iter().filter_map(Member::eviction);
+        self.retained.update(evictions.filter_map(|eviction| {
+            let usage = match eviction.era {
+                Era(0) => Usage::Retained,
+                // A later leader could begin the same era again, unless this one is durable.
+                _ if eviction.retention == Retention::Inactive => Usage::Unannounced,
+                era => Usage::Exposed(era),
+            };
+            Some((eviction.files_slot?, usage))
+        }));
+    }
+
+    /// The era of the newest eviction of a client that is not fenced; 0 if there is none.
+    pub(in crate::server) fn newest_eviction(&self) -> Era {
+        let evictions = self.all().iter().filter_map(Member::eviction);
+        evictions.map(|eviction| eviction.era).max().unwrap_or_default()
     }
 
     pub(in crate::server) fn is_full(&self) -> bool {

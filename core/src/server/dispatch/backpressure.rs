@@ -54,13 +54,14 @@ impl Server<'_> {
             | Work::DrainFreed
             | Work::DrainReferences
             | Work::FreeQuarantined { .. }
+            | Work::FreeExposed
             | Work::CheckBlock
             | Work::Configure
             | Work::Snapshots
             | Work::CompactReady { .. }
             | Work::CancelCompaction { .. }
             | Work::Greet { .. }
-            | Work::Declare
+            | Work::Declare { .. }
             | Work::Shard(_)
             | Work::Farewell
             | Work::Evict(_)

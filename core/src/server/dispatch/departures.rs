@@ -27,8 +27,13 @@ impl Server<'_> {
             }
             self.courtesy.on_checked(now);
         }
-        next | self.clients.step_evictions(now, &mut self.locks, &mut self.requests.table)
-            | fence::next_retry(now, &self.clients.members)
+        let is_creating = self.snapshots.has_unfinished();
+        next | self.clients.step_evictions(
+            now,
+            is_creating,
+            &mut self.locks,
+            &mut self.requests.table,
+        ) | fence::next_retry(now, &self.clients.members)
     }
 
     /// Evicts the courtesy clients for whose locks alone a request would be refused. The request
@@ -68,7 +73,7 @@ impl Server<'_> {
     pub(super) fn on_evicted(&mut self, now: Instant, client: ClientId, blocks: u64) {
         self.log.push(ServerEvent::Evicted(client));
         if let Some(member) = self.clients.members.find(client) {
-            self.locks.on_evicted(now, member);
+            self.locks.on_evicted(now, member, self.store.volume());
             if let MemberState::Evicting(mut eviction) = member.state {
                 eviction.quarantined = blocks;
                 member.state = MemberState::Evicted(eviction);

@@ -78,6 +78,7 @@ impl Server<'_> {
             return Next::Idle;
         }
         let Server { requests, store, clients, bad_blocks, log, .. } = self;
+        requests.exposed.note_evictions(clients.members.newest_eviction());
         requests.step_space_jobs(now, store, || self.preempts.fenced_leaders(&self.voter))
             | bad_blocks.step(now, store, &mut requests.table)
             | self.compactions.step(now, store, requests, clients, bad_blocks, log)
@@ -153,7 +154,10 @@ impl Server<'_> {
                 slot.stage = Stage::Free;
                 return self.on_references_drained(now);
             }
-            Work::DrainFreed | Work::FreeQuarantined { .. } | Work::CancelCompaction { .. } => {
+            Work::DrainFreed
+            | Work::FreeQuarantined { .. }
+            | Work::FreeExposed
+            | Work::CancelCompaction { .. } => {
                 slot.stage = Stage::Free;
                 if self.is_drain_behind() || self.requests.drain.is_truncated {
                     self.commits.close_soon(now);
@@ -169,7 +173,7 @@ impl Server<'_> {
             Work::Trim(_) | Work::Snapshots => store.last_changed_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
-            | Work::Declare
+            | Work::Declare { .. }
             | Work::Shard(_)
             | Work::Unshare(..)
             | Work::Farewell
@@ -194,6 +198,7 @@ impl Server<'_> {
             | Work::DrainFreed
             | Work::DrainReferences
             | Work::FreeQuarantined { .. }
+            | Work::FreeExposed
             | Work::CancelCompaction { .. }
             | Work::PickCompaction
             | Work::Snapshots
@@ -209,7 +214,7 @@ impl Server<'_> {
             | Work::Loan
             | Work::Trim(_)
             | Work::Transaction { .. }
-            | Work::Declare
+            | Work::Declare { .. }
             | Work::Shard(_)
             | Work::Unshare(..)
             | Work::Farewell
@@ -245,7 +250,7 @@ impl Server<'_> {
             if self.clients.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
         let recent_runs = self.handovers.recent_runs(now, &table.slots[index], &self.locks);
         let Server { requests, clients, compactions, store, config, log, bad_blocks, .. } = self;
-        let Requests { table, drain, references, regions, scratch, .. } = requests;
+        let Requests { table, drain, references, exposed, regions, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
         let Slot { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
@@ -263,7 +268,8 @@ impl Server<'_> {
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
             Work::DrainFreed => drain.step(&mut cx, &mut log.counters, regions),
-            Work::DrainReferences => references.step(&mut cx, &mut log.counters, regions),
+            Work::DrainReferences => references.step(&mut cx, &mut log.counters, regions, exposed),
+            Work::FreeExposed => exposed.step(&mut cx, members.newest_eviction()),
             Work::FreeQuarantined { from } => {
                 free_quarantined(&mut cx, &self.preempts.fenced_leaders(&self.voter), from)
             }
@@ -315,7 +321,7 @@ impl Server<'_> {
                 if members.is_full() {
                     return Err(Halt::Refuse(error_if_full));
                 }
-                let (new, seq) = greet(&mut cx, *nonce, *machine)?;
+                let (new, seq) = greet(&mut cx, *nonce, *machine, config.volume.has_marks())?;
                 let fresh = Member::new(new, *nonce, *machine, MemberState::Greeting);
                 let member = Member { seq, floor: seq, ..fresh };
                 members.add(member).expect("capacity was checked");
@@ -360,7 +366,9 @@ impl Server<'_> {
                 *seq_next = opened;
                 Ok(progress)
             }
-            Work::Declare => declaration::declare(&mut cx, client, payload),
+            Work::Declare { is_marked } => {
+                declaration::declare(&mut cx, client, payload, *is_marked)
+            }
             Work::Unshare(request, queued) if references.has_applied(*queued, &cx.store.trees) => {
                 unshare(&mut cx, request)
             }
@@ -381,7 +389,7 @@ impl Server<'_> {
                 if progress == Progress::Done
                     && let Some(files) = declaration::read(&mut cx, client)?
                 {
-                    members.retain_files(client, &files);
+                    members.retain_files(client, &files, state.era);
                 }
                 Ok(progress)
             }
@@ -405,7 +413,8 @@ impl Server<'_> {
                 seq_stable: commits.stable(),
                 root: commits.root(),
             }),
-            Work::Declare => ServerAnswer::Declare,
+            Work::Declare { is_marked: false } => ServerAnswer::Declare,
+            Work::Declare { is_marked: true } => ServerAnswer::DeclareMarked,
             Work::Unshare(answer, _) => ServerAnswer::Unshare(*answer),
             Work::Shard(shard) => ServerAnswer::Shard(ShardGrant {
                 shard: *shard,
@@ -416,15 +425,14 @@ impl Server<'_> {
                 self.on_left(client);
                 ServerAnswer::Farewell
             }
-            Work::Greet { stream, client, .. } => {
-                let (stream, client) = (*stream, *client);
+            &Work::Greet { stream, client, is_read_only, .. } => {
                 if let Some(member) = clients.members.find(client) {
                     (member.state, member.is_new) = (MemberState::MOUNTED, true);
                     member.recorded_at = now;
                 }
                 clients.on_booted(now, client);
                 // A client that has disconnected meanwhile returns with the same nonce.
-                return self.admit(now, stream, client);
+                return self.admit(now, stream, client, is_read_only);
             }
             Work::Evict(state) => {
                 let blocks = state.blocks;
@@ -432,6 +440,9 @@ impl Server<'_> {
             }
             Work::UpdateRecord(RecordUpdate::RetentionOver) => {
                 return clients.on_retention_over(client);
+            }
+            Work::UpdateRecord(RecordUpdate::Relocated) => {
+                return clients.on_relocation_recorded(client);
             }
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
                 return clients.on_machine_id_cleared(client, log);
@@ -493,6 +504,7 @@ impl Server<'_> {
             | Work::DrainFreed
             | Work::DrainReferences
             | Work::FreeQuarantined { .. }
+            | Work::FreeExposed
             | Work::CancelCompaction { .. } => return,
         };
         self.log.counters.requests += 1;
@@ -533,13 +545,14 @@ impl Server<'_> {
             Work::Snapshots => self.snapshots.on_refused(now, error),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. }
+            | Work::FreeExposed
             | Work::PickCompaction
             | Work::LocalCompaction
             | Work::CancelCompaction { .. } => {}
             Work::Loan
             | Work::Trim(_)
             | Work::Transaction { .. }
-            | Work::Declare
+            | Work::Declare { .. }
             | Work::Shard(_)
             | Work::Unshare(..)
             | Work::Compacted { .. }

@@ -112,7 +112,7 @@ impl Server<'_> {
             }
             MemberState::Evicted(_) => Err(ErrorCode::Evicted),
             MemberState::Mounted { .. } => {
-                self.admit(now, stream, client);
+                self.admit(now, stream, client, greeting.read_only);
                 Ok(())
             }
         }
@@ -137,18 +137,25 @@ impl Server<'_> {
             self.clients.on_booted_without_record(now, &greeting.machine);
         }
         let (nonce, machine, client) = (greeting.nonce, greeting.machine, ClientId(0));
-        let work = Work::Greet { stream, nonce, machine, client };
+        let work = Work::Greet { stream, nonce, machine, is_read_only: greeting.read_only, client };
         self.requests.table.begin(work, client).map(drop)
     }
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
-    pub(super) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
+    pub(super) fn admit(
+        &mut self,
+        now: Instant,
+        stream: StreamId,
+        client: ClientId,
+        is_read_only: bool,
+    ) {
         if self.settings.lacks_encryption(stream, &self.clients) {
             return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
         }
         if let Some(member) = self.clients.members.find(client) {
             member.notices.on_greeted();
             member.versions = Recipient::Owed;
+            member.is_read_only = is_read_only;
         }
         match self.locks.on_greeting(client) {
             Ok(()) => {

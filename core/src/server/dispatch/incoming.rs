@@ -110,7 +110,8 @@ impl Server<'_> {
                 queue(self, Work::Transaction { seq_next: Seq(0), arrived: now });
             }
             ClientRequest::Loan(_) => queue(self, Work::Loan),
-            ClientRequest::Declare(_) => queue(self, Work::Declare),
+            ClientRequest::Declare(_) => queue(self, Work::Declare { is_marked: false }),
+            ClientRequest::DeclareMarked(_) => queue(self, Work::Declare { is_marked: true }),
             ClientRequest::Trim(_) if self.requests.is_trimming(client) => {
                 clients.answer(asked, Err(ErrorCode::Busy));
             }
@@ -142,6 +143,7 @@ impl Server<'_> {
             ClientRequest::Orphans(inos) => {
                 self.orphans.on_query(asked, inos, store, locks, clients, &mut self.courtesy);
             }
+            ClientRequest::AskRelocation(it) => self.relocations.on_request(asked, it, clients),
             ClientRequest::Pin(request) => self.on_pin(now, asked, &request),
             ClientRequest::Freeze(request) => self.freeze.on_freeze(now, asked, &request, clients),
             ClientRequest::Thaw(token) => self.on_thaw(now, asked, token),
@@ -314,11 +316,22 @@ impl Server<'_> {
             (_, Some(ClientAnswer::ReportActivity(it))) => clients.on_activity(client, Some(it)),
             (Kind::ReportActivity, _) => clients.on_activity(client, None),
             (_, Some(ClientAnswer::SnapshotsChanged)) => on_notice_answered(client, members),
+            (Kind::Relocate, _) => self.relocations.on_answered(client, error, clients),
+            (_, Some(ClientAnswer::RelocateAll(blocks))) => self.on_pass(now, client, Ok(blocks)),
+            (Kind::RelocateAll, _) => {
+                self.on_pass(now, client, Err(error.unwrap_or(ErrorCode::Io)))
+            }
             (Kind::LimitsChanged, _) | (_, Some(_)) => {}
             // A client may refuse no other request.
             (_, None) => return Err(ProtocolViolation),
         }
         Ok(())
+    }
+
+    /// Handles a mount's answer to a pass over the exposed files.
+    fn on_pass(&mut self, now: Instant, client: ClientId, result: Result<u64, ErrorCode>) {
+        let space = self.statfs();
+        self.relocations.on_pass_answered(now, (client, result), &space, &mut self.clients.members);
     }
 
     /// Enters a request in the table.

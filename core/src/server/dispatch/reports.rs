@@ -5,7 +5,9 @@
 //! * A report is built at once from memory. It never waits for a client, the device or recovery.
 //! * Long reports are paginated. The state may change between pages.
 
+use crate::format::BLOCK_BYTES;
 use crate::format::ClientId;
+use crate::format::snapshots::Era;
 use crate::format::wire::message::{
     ClientLifecycle, ClientList, ClientStatusRecord, Health, LIST_RECORDS_MAX, LockWaitRecord,
     ServerAnswer, Statfs, Status, WaitList,
@@ -14,7 +16,8 @@ use crate::lock::Mode;
 use crate::metrics::{ClientCounts, IncidentSummary, LeaderMetrics, SnapshotSummary};
 use crate::server::Server;
 use crate::server::asked::Asked;
-use crate::server::clients::members::{Member, MemberState, Retention};
+use crate::server::clients::members::{Member, MemberState, Relocation, Retention};
+use crate::server::relocations::may_relocate;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -44,7 +47,7 @@ impl Server<'_> {
         })
     }
 
-    pub(super) fn statfs(&self) -> Statfs {
+    pub(in crate::server) fn statfs(&self) -> Statfs {
         let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let lent = self.clients.members.lent_blocks();
@@ -82,7 +85,8 @@ impl Server<'_> {
                 .all()
                 .iter()
                 .filter_map(|member| Some(member.eviction()?.quarantined))
-                .sum(),
+                .sum::<u64>()
+                + self.requests.exposed.blocks(),
         }
     }
 
@@ -123,7 +127,9 @@ impl Server<'_> {
         let mounted = member.is_mounted();
         let lost_at = self.clients.eviction_deadline(member).filter(|_| mounted && !up);
         let eviction = member.eviction().copied().unwrap_or_default();
+        let exposes = eviction.era > Era(0);
         let locked_ms = match eviction.retention {
+            _ if exposes => 0,
             Retention::Until(until) => ms(until.since(now)),
             Retention::UntilFenced => u32::MAX,
             Retention::Inactive | Retention::Over => 0,
@@ -138,17 +144,42 @@ impl Server<'_> {
             MemberState::Evicting(_) => ClientLifecycle::Evicting,
             MemberState::Evicted(_) => ClientLifecycle::Evicted,
         };
+
+        // No exposed block is freed before the newest evicted client is fenced.
+        let is_newest = exposes && eviction.era == self.clients.members.newest_eviction();
+        let exposed = if is_newest { self.requests.exposed.blocks() } else { 0 };
+        let is_in_pass = eviction.relocation == Relocation::Begun;
+        let unfit = if is_in_pass { self.relocations.unfit_blocks() } else { 0 };
+        let unfit_mib = unfit.div_ceil((1 << 20) / BLOCK_BYTES as u64);
         ClientStatusRecord {
             client: client.into(),
             host_id: member.machine.host.0,
             boot_id: member.machine.boot.0,
-            blocks_quarantined: eviction.quarantined.into(),
+            blocks_quarantined: (eviction.quarantined + exposed).into(),
             awaited_ms: lost_at.map_or(0, |at| ms(at.since(now))).into(),
             locked_ms: locked_ms.into(),
             fences_failed: eviction.fence_failures.into(),
             standing: standing as u8,
-            flags: connected | recovering,
-            reserved: [0; 4],
+            flags: connected | recovering | self.exposure_flags(member),
+            unfit_mib: u32::try_from(unfit_mib).unwrap_or(u32::MAX).into(),
+        }
+    }
+
+    fn exposure_flags(&self, member: &Member) -> u8 {
+        let all = self.clients.members.all();
+        let has_only_readers = || {
+            all.iter().any(|it| it.is_mounted() && it.is_read_only) && !all.iter().any(may_relocate)
+        };
+        match member.eviction() {
+            Some(it) if it.era == Era(0) || it.files_slot.is_none() => 0,
+            Some(_) if member.is_harmless() => {
+                ClientStatusRecord::EXPOSES | ClientStatusRecord::RELOCATED
+            }
+            Some(_) if has_only_readers() => {
+                ClientStatusRecord::EXPOSES | ClientStatusRecord::READ_IN_PLACE
+            }
+            Some(_) => ClientStatusRecord::EXPOSES,
+            None => 0,
         }
     }
 

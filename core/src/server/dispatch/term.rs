@@ -17,6 +17,7 @@ use crate::server::clients::preempts::Preempts;
 use crate::server::commits::Commits;
 use crate::server::events::ServerEvent;
 use crate::server::freeze::Freeze;
+use crate::server::relocations::Relocations;
 use crate::server::request::handovers::Handovers;
 use crate::server::{Phase, Server};
 use core::ops::ControlFlow;
@@ -108,7 +109,7 @@ impl Server<'_> {
         self.preempts = Preempts::new(self.config.identity.host, term);
         self.log.counters.terms_served += 1;
         self.clients.sessions.begin(term);
-        self.locks.begin_recovery(now, &mut self.clients.members);
+        self.locks.begin_recovery(now, &mut self.clients.members, self.store.volume());
         self.voter.accepting(self.listener.endpoint());
         self.log.push(ServerEvent::Serving(term));
     }
@@ -172,6 +173,7 @@ impl Server<'_> {
             waiters,
             settings,
             freeze,
+            relocations,
             snapshots,
             recalls,
             handovers,
@@ -218,6 +220,7 @@ impl Server<'_> {
         *preempts = Preempts::default();
         *commits = Commits::new(&config.timing);
         *freeze = Freeze::new();
+        *relocations = Relocations::default();
     }
 
     /// Advances the end of a term, whose I/O may still be in flight.

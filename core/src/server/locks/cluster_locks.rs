@@ -18,10 +18,11 @@
 //!   request unanswered.
 
 use super::LockServices;
-use super::retained_files::send_retained_files;
+use super::retained_files::{send_exposed_files, send_retained_files};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::key::KeyBytes;
+use crate::format::super_block::Super;
 use crate::format::wire::message::{
     Exclusions, HELD_LOCKS_MAX, HeldLocks, LockNotify, LockRecord, PartialGrant, ServerAnswer,
     ServerRequest,
@@ -92,7 +93,12 @@ impl<'m> ClusterLocks<'m> {
 
 impl LockServices<'_> {
     /// Begins lock recovery, after all client records have been loaded.
-    pub(in crate::server) fn begin_recovery(&mut self, now: Instant, members: &mut Members<'_>) {
+    pub(in crate::server) fn begin_recovery(
+        &mut self,
+        now: Instant,
+        members: &mut Members<'_>,
+        volume: &Super,
+    ) {
         for member in members.all().iter().filter(|member| !member.is_retention_over()) {
             let recorded = self.cluster.server.record(member.client);
             recorded.expect("the lock server has an entry for every record");
@@ -106,7 +112,7 @@ impl LockServices<'_> {
             mutant!(LocksBeforeReplay => let is_replayed = true);
             if member.is_evicting() && !member.is_retention_over() && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
-                self.begin_retention(now, member);
+                self.begin_retention(now, member, volume);
             }
         }
     }
@@ -170,6 +176,7 @@ impl LockServices<'_> {
     pub(in crate::server) fn step_cluster_locks(
         &mut self,
         now: Instant,
+        volume: &Super,
         forwarder: &Forwarder<'_, '_>,
         commits: &Commits,
         clients: &mut Clients<'_>,
@@ -188,7 +195,9 @@ impl LockServices<'_> {
             {
                 continue;
             }
-            if !send_retained_files(session, at, clients) {
+            if !send_retained_files(session, at, clients)
+                || volume.has_marks() && !send_exposed_files(session, at, clients)
+            {
                 continue;
             }
             if is_new && !is_recovery_requested {

@@ -2,13 +2,16 @@
 //!
 //! # Invariants
 //!
-//! * A client gets no lock message while it lacks the current set of retained files. Its session
-//!   delivers in order, so it has the set before any lock that an evicted client has held.
-//! * Each term sends the set to every client, even if it is empty.
-//! * If the device has no I/O timeout, declared files are retained until a fence. Locks never are:
-//!   they stop far more than writes.
+//! * A client gets no lock message while it lacks the current sets of retained and of exposed
+//!   files. Its session delivers in order, so it has them before any lock that an evicted client has
+//!   held.
+//! * Each term sends them to every client, even if they are empty.
+//! * Files stay exposed until a fence. So do retained ones if the device has no I/O timeout, or the
+//!   volume has marks. Locks never do: they stop far more than writes.
 
 use super::LockServices;
+use crate::format::snapshots::Era;
+use crate::format::super_block::Super;
 use crate::format::wire::message::ServerRequest;
 use crate::net::SessionId;
 use crate::server::clients::Clients;
@@ -18,18 +21,20 @@ use outrider_hal::Instant;
 impl LockServices<'_> {
     /// Releases the cluster locks of a durably evicted client as far as its declaration allows, and
     /// starts the wait for its late writes.
-    pub(super) fn begin_retention(&mut self, now: Instant, member: &mut Member) {
+    pub(super) fn begin_retention(&mut self, now: Instant, member: &mut Member, volume: &Super) {
         let client = member.client;
         let Some(eviction) = member.eviction_mut() else { return };
         self.announce_end();
-        let is_declared = eviction.files_slot.is_some();
+        let exposes = eviction.era > Era(0);
+        let is_declared = exposes || eviction.files_slot.is_some();
         if is_declared {
             self.cluster.server.farewell(client);
         } else {
             self.cluster.server.evict(client);
         }
         if eviction.retention == Retention::Inactive {
-            eviction.retention = match is_declared && !self.timing.is_io_bounded {
+            let trusts_lifetime = self.timing.is_io_bounded && !volume.has_marks();
+            eviction.retention = match is_declared && !trusts_lifetime {
                 true => Retention::UntilFenced,
                 false => Retention::Until(now.plus(self.timing.io_lifetime)),
             };
@@ -53,6 +58,21 @@ pub(super) fn send_retained_files(
     let is_sent = clients.sessions.request(session, &request).is_ok();
     if is_sent {
         clients.members.all_mut()[at].files_sent = version;
+    }
+    is_sent
+}
+
+/// Likewise the exposed files.
+pub(super) fn send_exposed_files(session: SessionId, at: usize, clients: &mut Clients<'_>) -> bool {
+    let members = &clients.members;
+    let (member, (files, version)) = (&members.all()[at], members.retained.exposed());
+    if member.exposed_sent == version || member.was_evicted() {
+        return true;
+    }
+    let request = ServerRequest::ExposedFiles(files.ranges());
+    let is_sent = clients.sessions.request(session, &request).is_ok();
+    if is_sent {
+        clients.members.all_mut()[at].exposed_sent = version;
     }
     is_sent
 }

@@ -6,11 +6,13 @@
 //! * The plan that records a transaction or a journal entry adds the files that it creates. Their
 //!   blocks leave the client's loan in that plan, and writes to them may be in flight.
 //! * A client without a declaration has promised nothing. Its locks are retained instead.
+//! * A client that has promised to mark its overwrites has a declaration. On a volume with marks, a
+//!   new client has promised that, and has declared no file.
 
 use super::{Context, Halt, Progress, corrupt, mounted_record};
 use crate::format::ClientId;
 use crate::format::file_set::{FileRanges, FileSet};
-use crate::format::records::{ClientKey, ClientPart};
+use crate::format::records::{ClientKey, ClientPart, ClientRecord};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::PoolParts;
 use crate::mutant;
@@ -26,10 +28,16 @@ pub(in crate::server) fn declare(
     cx: &mut Context<'_, '_>,
     client: ClientId,
     payload: &[u8],
+    is_marked: bool,
 ) -> Result<Progress, Halt> {
     let files = FileRanges::parse(payload).map_err(|_| Halt::Refuse(ErrorCode::Invalid))?;
-    mounted_record(cx, client)?;
+    let mut record = mounted_record(cx, client)?;
     let mut edits = cx.store.edits();
+    if is_marked && record.flags & ClientRecord::MARKS == 0 {
+        record.flags |= ClientRecord::MARKS;
+        record.eviction_era = 0.into();
+        edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
+    }
     edits.put(key(client), files.bytes());
     cx.store.apply(&edits, cx.pins)?;
     Ok(Progress::Done)

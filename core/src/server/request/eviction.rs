@@ -6,6 +6,8 @@
 //! * The mark comes first. The same plan closes the open transaction, unless a
 //!   [replay](super::replay) follows. Loans are then quarantined one list at a time. If the leader
 //!   crashes meanwhile, its successor finds the mark and continues.
+//! * If the client has marked its overwrites, that plan also begins an era. The client has never
+//!   learned of it, so all blocks that it may write are older.
 //! * Only the client's [farewell](super::farewell) frees its quarantined space.
 
 use super::{Context, Halt, Progress, client_record, copy_list, corrupt, next_loan, open_seq};
@@ -25,6 +27,8 @@ pub(in crate::server) struct EvictState {
     pub(in crate::server) marked: bool,
     /// The same step closed the open transaction.
     pub(in crate::server) is_closed: bool,
+    /// The era that the eviction has begun, or 0.
+    pub(in crate::server) era: Era,
     /// The number of the client's quarantined lists.
     parts: u16,
     /// The blocks in those lists.
@@ -74,9 +78,16 @@ fn mark(
     if record.state == ClientState::Evicted as u8 {
         // Marked by an earlier leader, or by a failed attempt whose commit may not be durable.
         (state.marked, state.commit) = (true, cx.store.last_changed_commit());
+        state.era = record.era();
+        mutant!(EvictionEraNotLoaded => state.era = Era(0));
         return Ok(());
     }
     record.state = ClientState::Evicted as u8;
+    let era = Era(cx.store.trees.era.0 + 1);
+    if record.flags & ClientRecord::MARKS != 0 && era < Era::NEVER {
+        record.eviction_era = era.0.into();
+    }
+
     let mut edits = cx.store.edits();
     edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
     let closes = !record.has_journal();
@@ -85,7 +96,10 @@ fn mark(
         edits.delete(open_seq(client, seq));
     }
     cx.store.apply(&edits, cx.pins)?;
+
     (state.marked, state.is_closed, state.commit) = (true, closes, commit);
+    state.era = record.era();
+    cx.store.trees.era = cx.store.trees.era.max(state.era);
     Ok(())
 }
 
@@ -94,6 +108,8 @@ fn mark(
 pub(in crate::server) enum RecordUpdate {
     /// The retained locks of the evicted client have expired.
     RetentionOver,
+    /// No file has a written block that the evicted client has exposed.
+    Relocated,
     /// Another host has the same machine-id.
     DuplicateMachineId,
     /// Whether a preempt of its host's key fences the client. Its commit confirms a registration.
@@ -111,6 +127,7 @@ pub(in crate::server) fn update_record(
     let mut record = client_record(cx, client)?;
     match what {
         RecordUpdate::RetentionOver => record.flags |= ClientRecord::RETENTION_OVER,
+        RecordUpdate::Relocated => record.flags |= ClientRecord::RELOCATED,
         RecordUpdate::Preemptible(true) => record.flags |= ClientRecord::PREEMPTIBLE,
         RecordUpdate::Preemptible(false) => record.flags &= !ClientRecord::PREEMPTIBLE,
         RecordUpdate::Snapshot(era) => {

@@ -1,6 +1,6 @@
 //! The greeting handler: creates a new client's record and its first open transaction.
 
-use super::{Context, Halt, open_seq};
+use super::{Context, Halt, declaration, open_seq};
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, ClientState, OpenSeq};
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
@@ -11,6 +11,7 @@ pub(in crate::server) fn greet(
     cx: &mut Context<'_, '_>,
     nonce: [u8; 16],
     machine: Machine,
+    has_marks: bool,
 ) -> Result<(ClientId, Seq), Halt> {
     let (client, seq) = (cx.store.trees.next_client, cx.store.trees.next_seq);
     let mut record = ClientRecord::read_from_bytes(&[0; 128]).expect("the size of a record");
@@ -18,6 +19,10 @@ pub(in crate::server) fn greet(
     (record.host_id, record.boot_id) = (machine.host.0, machine.boot.0);
     let floor = OpenSeq { floor: seq.0.into() };
     let mut edits = cx.store.edits();
+    if has_marks {
+        record.flags = ClientRecord::MARKS;
+        edits.insert(declaration::key(client), &[]);
+    }
     edits.insert(ClientKey::new(client, ClientPart::Client), record.as_bytes());
     edits.insert(open_seq(client, seq), floor.as_bytes());
     cx.store.apply(&edits, cx.pins)?;

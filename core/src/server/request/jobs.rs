@@ -36,11 +36,15 @@ impl Requests<'_> {
         let is_running = self.table.active().any(|slot| {
             matches!(
                 slot.work,
-                Work::DrainFreed | Work::DrainReferences | Work::FreeQuarantined { .. }
+                Work::DrainFreed
+                    | Work::DrainReferences
+                    | Work::FreeQuarantined { .. }
+                    | Work::FreeExposed
             )
         });
         if self.quarantine_at <= now {
             store.set_fenced_leaders(fenced_leaders());
+            self.exposed.retry();
             let work = Work::FreeQuarantined { from: FIRST_OF_LEADERS };
             let has_begun = !is_running && self.table.begin(work, ClientId(0)).is_ok();
             self.quarantine_at =
@@ -49,6 +53,12 @@ impl Requests<'_> {
             let _ = self.table.begin(Work::DrainFreed, ClientId(0));
         } else if self.references.is_due(&store.trees) && !is_running {
             let _ = self.table.begin(Work::DrainReferences, ClientId(0));
+        } else if self.exposed.is_due()
+            && store.volume().has_marks()
+            && !is_running
+            && self.table.begin(Work::FreeExposed, ClientId(0)).is_ok()
+        {
+            self.exposed.on_begun();
         }
         Next::At(self.quarantine_at)
     }

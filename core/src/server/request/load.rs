@@ -11,7 +11,9 @@ use crate::format::snapshots::Era;
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
 use crate::mutant;
-use crate::server::clients::members::{Eviction, Member, MemberState, Members, Retention};
+use crate::server::clients::members::{
+    Eviction, Member, MemberState, Members, Relocation, Retention,
+};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The progress of loading.
@@ -45,8 +47,8 @@ pub(in crate::server) fn load(
                     false => None,
                 };
                 members.add(member).map_err(Halt::Refuse)?;
-                if let Some(files) = &files {
-                    members.retain_files(member.client, files);
+                if let Some((files, eviction)) = files.as_ref().zip(member.eviction()) {
+                    members.retain_files(member.client, files, eviction.era);
                 }
                 Loading::Clients(member.client)
             }
@@ -80,6 +82,10 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
     let mut state = MemberState::MOUNTED;
     if record.state == ClientState::Evicted as u8 {
         let mut eviction = Eviction::default();
+        eviction.era = record.era();
+        if record.flags & ClientRecord::RELOCATED != 0 {
+            eviction.relocation = Relocation::Recorded;
+        }
         if record.flags & ClientRecord::RETENTION_OVER != 0 {
             eviction.retention = Retention::Over;
         }

@@ -1,5 +1,6 @@
 //! The job that applies queued additions and drops to the [counts](crate::format::references) of
-//! shared blocks, and frees the blocks whose count reaches 0, unless snapshots hold them.
+//! shared blocks, and frees the blocks whose count reaches 0, unless snapshots hold them. It
+//! passes [exposed](super::exposed) blocks on to the quarantine.
 //!
 //! # Invariants
 //!
@@ -13,6 +14,7 @@ mod recount;
 pub(in crate::server) mod runs;
 pub(in crate::server) mod unshare;
 
+use super::exposed::ExposedBlocks;
 use super::freed::has_budget;
 use super::freed_regions::FreedRegions;
 use super::table::Slot;
@@ -23,7 +25,7 @@ use crate::format::extent::Extent;
 use crate::format::records::{BlockKey, FreedKey, LIST_MAX};
 use crate::format::references::{Hold, SharedExtent, SharedValue, queued};
 use crate::format::snapshots::Era;
-use crate::format::wire::message::{Pool, PoolPart, PoolPartRecord};
+use crate::format::wire::message::{Pool, PoolPart, PoolPartRecord, PoolParts};
 use crate::format::{BlockNo, CommitNo};
 use crate::mutant;
 use crate::server::counters::Counters;
@@ -100,6 +102,7 @@ impl ReferenceDrain {
         cx: &mut Context<'_, '_>,
         counters: &mut Counters,
         regions: &mut FreedRegions,
+        exposed: &mut ExposedBlocks,
     ) -> Result<Progress, Halt> {
         let head = if has_budget(self.steps, cx) { first_list(cx)? } else { None };
         let Some((key, entry, mut list)) = head else {
@@ -109,6 +112,20 @@ impl ReferenceDrain {
         self.reached = CommitNo(key.commit.get());
         if entry.pool == Pool::DropRun {
             runs::apply_drops(cx, key, &list)?;
+            (self.steps, self.is_stopped) = (self.steps + 1, false);
+            return Ok(Progress::More);
+        }
+        if entry.pool == Pool::Exposed {
+            let dequeue = |count: usize| {
+                let mut edits = Edits::default();
+                shorten(key, &list[count..], &mut edits);
+                edits
+            };
+            let entries = PoolParts::new(&list).expect("it was parsed").iter();
+            let (count, is_twice) = exposed.quarantine(cx, entries, dequeue)?;
+            let queued = &mut cx.store.trees.queued_references;
+            *queued = queued.saturating_sub(count as u64);
+            counters.freed_twice += u64::from(is_twice);
             (self.steps, self.is_stopped) = (self.steps + 1, false);
             return Ok(Progress::More);
         }

@@ -36,6 +36,8 @@ pub(in crate::server) enum Work {
     Snapshots,
     /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
+    /// Counts the quarantined exposed blocks, and frees those whose clients are fenced.
+    FreeExposed,
     /// Checks a block that may be bad.
     CheckBlock,
     /// Commits a change of the settings.
@@ -51,15 +53,21 @@ pub(in crate::server) enum Work {
     /// Frees the space of a compaction that the client did not start.
     CancelCompaction { place: u8 },
     /// Records a new client.
-    Greet { stream: StreamId, nonce: [u8; 16], machine: Machine, client: ClientId },
+    Greet {
+        stream: StreamId,
+        nonce: [u8; 16],
+        machine: Machine,
+        is_read_only: bool,
+        client: ClientId,
+    },
     /// A loan.
     Loan,
     /// A trim loan.
     Trim(TrimState),
     /// A transaction. Once it is executed, `seq_next` is the number of the next one.
     Transaction { seq_next: Seq, arrived: Instant },
-    /// A declaration.
-    Declare,
+    /// A declaration, from a client that promises marks or not.
+    Declare { is_marked: bool },
     /// Assigns a shard, which is known once it is executed.
     Shard(Shard),
     /// Unshares blocks, after the additions and drops up to this commit.

@@ -17,6 +17,7 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::records::{ClientKey, ClientPart, LIST_MAX, ManifestKey, OpenSeq, Pool};
+use crate::format::snapshots::Era;
 use crate::format::super_block::Super;
 use crate::format::wire::message::{
     ClientRequest, FREED_MAX, ManifestRoot, Payload, PoolPartRecord, PoolParts, RUNS_MAX,
@@ -129,7 +130,7 @@ pub(super) fn validate_changes(
 ) -> Result<(), Halt> {
     cx.scratch.declaration = declaration::with_created(cx, client, written.used)?;
     let Scratch { loans, freed, references, .. } = &mut *cx.scratch;
-    check_references(written, cx.store.volume(), references)?;
+    check_references(written, (cx.store.volume(), cx.store.trees.era), references)?;
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     check_freed(written, cx.volume_blocks, freed)?;
     for (loans, pool) in loans.iter_mut().zip(written.pools()) {
@@ -206,12 +207,16 @@ fn check_freed(
 /// Collects the additions and drops of a transaction, in their order.
 fn check_references(
     written: &Written<'_>,
-    volume: &Super,
+    (volume, era): (&Super, Era),
     references: &mut Vec<PoolPartRecord, FREED_MAX>,
 ) -> Result<(), Halt> {
     references.clear();
     for part in written.freed.iter().filter(|part| part.pool.is_reference()) {
-        if !volume.has_clones() || part.pool == Pool::DropRun || !part.is_inside(volume.blocks()) {
+        let is_allowed = match part.pool {
+            Pool::Exposed => volume.has_marks() && (Era(1)..=era).contains(&part.birth),
+            pool => volume.has_clones() && pool != Pool::DropRun,
+        };
+        if !is_allowed || !part.is_inside(volume.blocks()) {
             return Err(Halt::Refuse(ErrorCode::Invalid));
         }
         references.push(PoolPartRecord::new(part)).expect("bounded by the message");

@@ -49,6 +49,14 @@ impl SettingsState<'_> {
         match member.state {
             _ if changed_slot(volume, proposed).is_some() => return None,
             MemberState::Greeting | MemberState::Mounted { .. } => {}
+            // It has not marked its overwrites, so only a time limit would guard against them.
+            MemberState::Evicting(_) | MemberState::Evicted(_)
+                if !volume.has_marks() && volume.with_settings(Some(proposed)).has_marks() =>
+            {
+                mutant!(MarksEnabledWhileUnfenced => return None);
+                let node = NodeId::Client(member.client);
+                return Some(Obstacle { node, reason: Reason::UNFENCED, detail: 0 });
+            }
             // It gets no further root, lock or loan.
             MemberState::Leaving(_) | MemberState::Evicting(_) | MemberState::Evicted(_) => {
                 return None;

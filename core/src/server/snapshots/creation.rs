@@ -37,6 +37,8 @@ const QUEUE_WAIT: Duration = Duration::from_secs(1);
 pub(super) enum Stage {
     /// For the tree `working`, and until this time for the drops of this commit.
     Waiting(Instant, CommitNo),
+    /// For the relocation of the exposed blocks, at most until this time. It then waits again.
+    Relocating(Instant),
     Freezing,
     /// The job stores the record, with this stable sequence number.
     Recording(Seq),
@@ -91,7 +93,7 @@ impl Creation {
         let is_abandoned = !cx.clients.sessions.is_up(self.asked.0);
         mutant!(AbandonedCreationFreezes => let is_abandoned = false);
         match self.stage {
-            Stage::Waiting(..) | Stage::Freezing if is_abandoned => {
+            Stage::Waiting(..) | Stage::Relocating(_) | Stage::Freezing if is_abandoned => {
                 Some(Stage::Ended(Ok(FreezeResult::Interrupted.into())))
             }
             Stage::Waiting(..) if cx.freeze.is_commanded() => {
@@ -100,6 +102,14 @@ impl Creation {
             Stage::Waiting(..) if !self.has_room(trees.snapshot_run_blocks, cx) => {
                 Some(Stage::Ended(Err(ErrorCode::NoSpace)))
             }
+            Stage::Waiting(..) if cx.relocations.begin_pass(&cx.clients.members) => {
+                Some(Stage::Relocating(now.plus(self.timeout)))
+            }
+            Stage::Relocating(until) => match cx.relocations.report(&cx.clients.members) {
+                None => Some(Stage::Waiting(now.plus(QUEUE_WAIT), cx.store.current_commit())),
+                Some(report) if report.result == FreezeResult::Relocating && now < until => None,
+                Some(report) => Some(Stage::Ended(Ok(report))),
+            },
             Stage::Waiting(until, commit) => {
                 let is_drained = until <= now || cx.requests.references.has_applied(commit, trees);
                 (is_drained && trees.working.is_empty()).then(|| {
@@ -218,7 +228,10 @@ impl Snapshots<'_> {
                 cx.clients.answer(creation.asked, result.map(ServerAnswer::CreateSnapshot));
                 self.creation = None;
             }
-            (None, Stage::Waiting(until, _) | Stage::Publishing(until, _)) if now < until => {
+            (
+                None,
+                Stage::Waiting(until, _) | Stage::Relocating(until) | Stage::Publishing(until, _),
+            ) if now < until => {
                 return Next::At(until);
             }
             (None, _) => return Next::Idle,

@@ -102,7 +102,7 @@ impl Snapshots<'_> {
         match &self.creation {
             _ if self.load_error.is_some() => return Some(Task::Load),
             Some(Creation { stage: Stage::Waiting(..), .. }) => return clear,
-            None | Some(Creation { stage: Stage::Publishing(..), .. }) => {}
+            None | Some(Creation { stage: Stage::Relocating(_) | Stage::Publishing(..), .. }) => {}
             // The tree `working` is taken, and further commits would lengthen the pause.
             Some(_) => return None,
         }

@@ -38,7 +38,7 @@ pub(super) fn loan_request(number: u64, blocks: [u32; 2], inodes: u32) -> LoanRe
 impl Rig {
     pub(super) fn greet(&mut self) -> (ClientId, Seq) {
         let machine = Machine { host: HostId([1; 16]), boot: BootId([2; 16]) };
-        let greeted = self.run(|cx| match greet(cx, [3; 16], machine) {
+        let greeted = self.run(|cx| match greet(cx, [3; 16], machine, false) {
             Ok(greeted) => Ok(greeted),
             Err(Halt::Stop(stop)) => Err(stop),
             Err(Halt::Refuse(error)) => panic!("{error}"),

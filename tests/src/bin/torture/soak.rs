@@ -15,6 +15,7 @@ mod guests;
 mod health;
 mod hosts;
 mod incidents;
+mod late_writes;
 mod oracle;
 mod processes;
 mod replica;
@@ -25,11 +26,11 @@ mod usage;
 mod workload;
 
 use clap::ValueEnum;
-use hosts::{FEATURES, Hosts, VOLUME_MIB};
+use hosts::{FEATURES, Hosts, UNFENCED_VOLUME_MIB, VOLUME_MIB};
 use outrider_cluster::Failure;
 use outrider_cluster::interrupt::Interrupt;
 use outrider_tests::sim::rng::Rng;
-use schedule::{Event, FAILOVERS, STEADY, Step, schedule};
+use schedule::{Event, FAILOVERS, STEADY, Step, UNFENCED, schedule};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -82,6 +83,8 @@ pub(crate) struct Options {
     #[arg(long)]
     steady: bool,
     #[arg(long)]
+    unfenced: bool,
+    #[arg(long)]
     failovers: bool,
     #[arg(long, requires = "failovers")]
     images: bool,
@@ -118,7 +121,12 @@ impl Options {
 
     fn mkfs(&self) -> String {
         let [lease, recovery] = [self.lease(), self.recovery()].map(|it| it.as_millis());
-        format!("-O {FEATURES} --clients 8 --lease-ms {lease} --recovery-ms {recovery}")
+        let clients = if self.unfenced { 64 } else { 8 };
+        format!("-O {FEATURES} --clients {clients} --lease-ms {lease} --recovery-ms {recovery}")
+    }
+
+    fn volume_mib(&self) -> u64 {
+        if self.unfenced { UNFENCED_VOLUME_MIB } else { VOLUME_MIB }
     }
 
     /// One mount discards. Caches that fill slowly would look like a leak, or hide one.
@@ -130,6 +138,7 @@ impl Options {
     fn events(&self) -> &[Event] {
         match (&self.events[..], self.steady) {
             _ if self.failovers => &FAILOVERS,
+            ([], _) if self.unfenced => &UNFENCED,
             ([], true) => &STEADY,
             ([], false) => Event::value_variants(),
             (chosen, _) => chosen,
@@ -140,7 +149,11 @@ impl Options {
         let is_lasting = matches!(event, Event::LastingHostWrites | Event::LastingFullVolume);
         let needs_faulty_device = matches!(
             event,
-            Event::HostWrites | Event::LastingHostWrites | Event::LostWrites | Event::LostDevice
+            Event::HostWrites
+                | Event::LastingHostWrites
+                | Event::LostWrites
+                | Event::LostDevice
+                | Event::LateWrites
         );
         (!is_lasting || self.minutes >= LASTING_MINUTES_MIN || self.events.contains(&event))
             && (event != Event::OnePath || self.hosts != HostKind::Processes)
@@ -155,6 +168,8 @@ struct Soak<'a> {
     work: Arc<Workload>,
     /// The client id of each host's mount.
     clients: Vec<u64>,
+    /// The clients that have died in [late writes](late_writes), and are not fenced yet.
+    unfenced: Vec<late_writes::Unfenced>,
     /// The crashes of each host's mount since its last power cut.
     restarts: Vec<u32>,
     /// The event that is yet to overlap the current one, and the source of its choices.
@@ -180,8 +195,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     if let Some(event) = options.events.iter().find(|it| !options.allows(**it)) {
         return Err(Failure(format!("these hosts cannot have the event {event}")));
     }
-    if options.images && options.hosts != HostKind::Processes {
-        return Err(Failure::new("--images needs processes as hosts"));
+    if (options.images || options.unfenced) && options.hosts != HostKind::Processes {
+        return Err(Failure::new("--images and --unfenced need processes as hosts"));
     }
     let interrupt = Interrupt::catch()?;
     let mut hosts: Box<dyn Hosts> = match options.hosts {
@@ -239,13 +254,14 @@ impl<'a> Soak<'a> {
             hosts,
             work,
             restarts: vec![0; clients.len()],
+            unfenced: Vec::new(),
             meanwhile: None,
             is_calm: true,
             expects_incidents: false,
             image_may_report: false,
             replica: replica::Replica::New,
             clients,
-            mib: VOLUME_MIB,
+            mib: options.volume_mib(),
             counts,
             usage,
             copies: snapshots::Copies::default(),
@@ -289,10 +305,11 @@ impl<'a> Soak<'a> {
             }
         }
         self.run(0, "outrider check --snapshots $DEVICE")?;
+        self.fence_dead_hosts()?;
         self.delete_snapshots(0)?;
         let _held = work.hold();
         self.settle_incidents()?;
-        self.wait_healthy(None)?;
+        self.wait_healthy(&[])?;
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;
         work.end();

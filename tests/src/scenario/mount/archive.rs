@@ -85,11 +85,14 @@ pub(super) fn cluster(events: Rules, seed: u64, has_faults: bool) -> (World, Vec
         .features(schedule.features())
         .aged(super::ageing::is_aged(seed))
         .injector(|root| FaultInjector::swarm(root, promise))
-        .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
+        .each_mount(|it| {
+            (it.limits, it.evicts_at_random) = (limits, evicts_at_random);
+            it.unbind_writes();
+        })
         .build();
     world.disk_mut().flush_failed_writes();
     schedule.start(&mut world, volume, &hosts);
-    world.add_checker(LateWriteChecker);
+    world.add_checker(LateWriteChecker::new(volume));
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume));
     super::ageing::add_readers(&mut world, seed, &hosts);

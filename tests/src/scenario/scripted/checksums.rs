@@ -288,15 +288,15 @@ fn full() -> Result<(), Violation> {
 
 /// Gives a file all free blocks, and then as many links as fit.
 pub(super) fn fill_volume(stage: &mut Cluster, file: File) -> Result<(), Violation> {
-    let (File { ino, handle, .. }, mode, mut at) = (file, FallocateMode::AllocateKeepSize, 0);
+    let (File { host, ino, handle }, mode, mut at) = (file, FallocateMode::AllocateKeepSize, 0);
     for len in [1 << 22, 1 << 18, BLOCK] {
-        while stage.result(WRITER, &Op::Fallocate { ino, handle, at, len, mode })?.is_ok() {
+        while stage.result(host, &Op::Fallocate { ino, handle, at, len, mode })?.is_ok() {
             at += len;
         }
     }
     for number in 0.. {
         let op = Op::Link { ino, dir: ROOT, name: name(&format!("{number:0250}")) };
-        if stage.result(WRITER, &op)?.is_err() {
+        if stage.result(host, &op)?.is_err() {
             break;
         }
     }

@@ -671,7 +671,7 @@ fn settling() -> Result<(), Violation> {
     pair.settle()
 }
 
-/// A writer dies. Its file is readable at once, and is found and settled after the fence.
+/// A writer dies. Its file, which nothing reads, is found and settled after the fence.
 pub const CRASH: Script = Script { name: "a host dies with marks", run: crash };
 
 fn crash() -> Result<(), Violation> {
@@ -681,10 +681,9 @@ fn crash() -> Result<(), Violation> {
     let client = pair.stage.mount(WRITER).client().expect("it is mounted");
     pair.stage.world.crash(WRITER);
 
-    pair.reads_elsewhere(0, LARGE / BLOCK)?;
     pair.stage.answers(OTHER, &checksum_op(ino, ADD), Err(OpError::Busy))?;
     let has_doubts = pair.has_doubts(OTHER)?;
-    pair.stage.require("a retained file stays in doubt", has_doubts)?;
+    pair.stage.require("an exposed file stays in doubt", has_doubts)?;
 
     let due = |pair: &mut Pair| {
         let poll = |at: &mut Platform, now| at.mount.poll_unprotected(now);

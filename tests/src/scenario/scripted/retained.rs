@@ -1,5 +1,5 @@
-//! Scripts in which a mount dies unfenced: only changes to the data of the files that it could
-//! still write wait, and those do.
+//! Scripts in which a mount dies unfenced on a volume without marks: only changes to the data of the
+//! files that it could still write wait, and those do. Those for declarations suit any volume.
 
 pub mod random;
 
@@ -13,7 +13,7 @@ use crate::check::late_writes::LateWriteChecker;
 use crate::model::name;
 use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::cluster::Cluster;
-use crate::sim::cluster::volume::formatted;
+use crate::sim::cluster::volume::{formatted, formatted_without};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
@@ -25,6 +25,7 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::features::INCOMPAT_OVERWRITE_CHECKSUMS;
 use outrider_core::format::super_block::Super;
 use std::time::Duration;
 
@@ -83,14 +84,18 @@ fn start_with(
         .each_server(|it| it.timing.is_io_bounded = is_io_bounded)
         .each_mount(|it| it.io_lifetime = io_lifetime)
         .build();
-    stage.world.add_checker(LateWriteChecker);
+    stage.world.add_checker(LateWriteChecker::new(volume));
     stage.world.add_workload(Kernels);
     stage.boot()?;
     Ok(stage)
 }
 
+fn without_marks() -> (DiskImage, Super) {
+    formatted_without(WRITER.0, INCOMPAT_OVERWRITE_CHECKSUMS)
+}
+
 fn start() -> Result<Cluster, Violation> {
-    start_on(formatted(WRITER.0), true)
+    start_on(without_marks(), true)
 }
 
 fn mount(world: &World, host: HostId) -> &Mount<'static> {
@@ -364,7 +369,7 @@ pub const MANY_EVICTIONS: Script =
     Script { name: "a survivor writes through several evictions", run: many_evictions };
 
 fn many_evictions() -> Result<(), Violation> {
-    let mut stage = start_on(formatted(WRITER.0), false)?;
+    let mut stage = start_on(without_marks(), false)?;
     let evict = |stage: &mut Cluster, host| {
         run(&mut stage.world, SECOND * 2)?;
         stage.world.crash(host);
@@ -397,7 +402,7 @@ pub const NO_IO_TIMEOUT: Script =
     Script { name: "a mount dies on a device without a timeout", run: no_io_timeout };
 
 fn no_io_timeout() -> Result<(), Violation> {
-    let mut stage = start_on(formatted(WRITER.0), false)?;
+    let mut stage = start_on(without_marks(), false)?;
     let shared = share(&mut stage)?;
     let client = writer(&stage.world).client().expect("it is mounted");
     die_writing(&mut stage, shared)?;
@@ -435,7 +440,7 @@ fn late_reply() -> Result<(), Violation> {
 pub const NO_LEADER: Script = Script { name: "a first write has no leader", run: no_leader };
 
 fn no_leader() -> Result<(), Violation> {
-    let mut stage = start()?;
+    let mut stage = start_on(formatted(WRITER.0), true)?;
     let idle = put(&mut stage, WRITER, "idle")?;
     close(&mut stage, idle)?;
     let own = put(&mut stage, WRITER, "own")?;
@@ -464,7 +469,7 @@ pub const FEW_DECLARATIONS: Script = Script { name: "few writes are declared", r
 
 fn few() -> Result<(), Violation> {
     const FILES: usize = 60;
-    let mut stage = start()?;
+    let mut stage = start_on(formatted(WRITER.0), true)?;
     let sent = |stage: &Cluster, host| mount(&stage.world, host).counters().declarations;
     // The background request of each period is not waited for.
     let periods = |stage: &Cluster, from| stage.world.now().since(from).as_secs() / 2 + 1;

@@ -44,7 +44,7 @@ use outrider_core::store::reserves::Floors;
 
 pub(super) const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS;
 
-type Answer = Result<FreezeResult, ErrorCode>;
+pub(super) type Answer = Result<FreezeResult, ErrorCode>;
 
 fn plan<'c>() -> Builder<'c> {
     pair(15).features(FEATURES).clients_max(8)
@@ -57,7 +57,7 @@ fn answer(world: &World, operator: HostId) -> Option<Answer> {
 }
 
 /// Makes a request through the stage's one operator, and returns that.
-fn begin_request(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId {
+pub(super) fn begin_request(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId {
     let world = &mut stage.world;
     let known = world.hosts().find(|host| world.guest::<Operator>(*host).is_some());
     known
@@ -65,12 +65,12 @@ fn begin_request(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId
         .unwrap_or_else(|| ask(stage, request))
 }
 
-fn await_answer(stage: &mut Cluster, operator: HostId) -> Result<Answer, Violation> {
+pub(super) fn await_answer(stage: &mut Cluster, operator: HostId) -> Result<Answer, Violation> {
     stage.until("the operator has an answer", |world| answer(world, operator).is_some())?;
     Ok(answer(&stage.world, operator).expect("it was awaited"))
 }
 
-fn expect_creation(
+pub(super) fn expect_creation(
     stage: &mut Cluster,
     spec: &SnapshotSpec,
     wanted: Answer,
@@ -125,7 +125,7 @@ fn walk(stage: &mut Cluster, host: HostId, path: &str) -> Result<Ino, Violation>
 }
 
 /// Opens a file below the root's `.snapshots`.
-fn open_old(stage: &mut Cluster, host: HostId, path: &str) -> Result<File, Violation> {
+pub(super) fn open_old(stage: &mut Cluster, host: HostId, path: &str) -> Result<File, Violation> {
     let ino = walk(stage, host, &format!(".snapshots/{path}"))?;
     let op = Op::Open { ino, how: OpenHow { nonblocking: true, ..OpenHow::new(OpenAccess::Read) } };
     let Reply::Opened(handle) = call(&mut stage.world, host, op)?.reply else { panic!() };

@@ -380,7 +380,9 @@ impl<'w> BlockAccounting<'w> {
             let pool = Pool::parse(key.pool).map_err(|_| "unknown pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
-                Pool::Add | Pool::Drop | Pool::DropRun => Err("references are lent".to_owned()),
+                Pool::Add | Pool::Drop | Pool::DropRun | Pool::Exposed => {
+                    Err("references are lent".to_owned())
+                }
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                     accounting.reserve(ClientId(key.client.get()), extents);
                     extents.iter().try_for_each(|extent| accounting.add(*extent, "a loan"))

@@ -133,6 +133,9 @@ impl Rogue {
                 ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet::default()),
                 ServerRequest::Recall => ClientAnswer::Recall(0),
                 ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
+                ServerRequest::ExposedFiles(_) => ClientAnswer::ExposedFiles,
+                // It has no files.
+                ServerRequest::RelocateAll(_) => ClientAnswer::RelocateAll(0),
                 ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
                 ServerRequest::VersionsNotify(_) => ClientAnswer::VersionsNotify,
                 ServerRequest::WriteBack(_) => ClientAnswer::WriteBack,

@@ -1,6 +1,7 @@
 //! The programs of a simulated cluster: the real server and the real client.
 
 use super::volume::PORT;
+use crate::sim::disk::abandoned::UNTIL_FENCED;
 use crate::sim::net::Net;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{self, Platform};
@@ -185,6 +186,14 @@ impl MountProgram {
             evicts_at_random,
             retries_writes: true,
             encrypts: true,
+        }
+    }
+
+    /// Lets its writes land at any time before its fence, if the volume has to withstand that.
+    /// Nothing but the disk may then confirm a fence.
+    pub fn unbind_writes(&mut self) {
+        if self.volume.has_marks() && self.host.is_none() {
+            self.io_lifetime = UNTIL_FENCED;
         }
     }
 

@@ -160,6 +160,21 @@ impl Running {
         Resume::Summed(sums.expect("all data was transferred"))
     }
 
+    /// The bytes of device blocks that a read has yet to fetch, without the margins of its units.
+    pub(super) fn bytes_being_read(&self) -> impl Iterator<Item = (BlockNo, Range<usize>)> {
+        let wanted = match (&self.call.op, self.transfer()) {
+            (Op::Read { at, len, .. } | Op::ReadPages { at, len, .. }, Some(transfer)) => {
+                *at..transfer.file_bytes.min(at.saturating_add(u64::from(*len)))
+            }
+            _ => 0..0,
+        };
+        self.block_ios.iter().filter_map(move |block_io| {
+            let offset = |at: u64| at.saturating_sub(block_io.at).min(BLOCK) as usize;
+            let bytes = offset(wanted.start)..offset(wanted.end);
+            block_io.blkno.filter(|_| !block_io.fresh && !bytes.is_empty()).zip(Some(bytes))
+        })
+    }
+
     /// The bytes that a read returns, without the margins of its units.
     pub(super) fn data_read(&self, result: &Result<Reply, OpError>) -> Vec<u8> {
         match (&self.call.op, result) {

@@ -14,6 +14,7 @@ use outrider_core::client::op::{Direction, IoRange, Op, Place, RequestId, Transf
 use outrider_core::mutant;
 use outrider_core::node::Action;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
+use std::ops::Range;
 
 /// What has become of a block that was read.
 enum Reading {
@@ -56,6 +57,11 @@ impl Platform {
 
         all.filter(|transfer| transfer.direction == Direction::Sum)
             .filter(move |read| writes.clone().any(|write| overlap(read, write)))
+    }
+
+    /// The bytes of device blocks that the reads in progress have yet to fetch for programs.
+    pub fn bytes_being_read(&self) -> impl Iterator<Item = (BlockNo, Range<usize>)> {
+        self.running.values().flat_map(Running::bytes_being_read)
     }
 
     fn running(&mut self, id: u64) -> &mut Running {

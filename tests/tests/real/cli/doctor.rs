@@ -40,7 +40,7 @@ fn mistakes_are_named_and_a_hung_mount_is_reported() {
     let Some(volume) = Volume::with("64M", 1, &options) else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount_with("m", "nowatchdog");
-    let expected = ["fencing", "standby", "redundancy", "options"];
+    let expected = ["standby", "redundancy", "options"];
     until("the mistakes are named", || (problems(&at) == expected).then_some(()));
     mount.process.signal(Signal::STOP);
     volume.fails(&["doctor", "--report", "m/report", "m"], "may hang");
@@ -61,7 +61,7 @@ fn volume_is_unchanged_even_if_it_is_named_as_the_report() {
     let volume = Volume::unprivileged(1);
     let before = fs::read(volume.device()).unwrap();
     volume.fails(&["doctor", "--report", "volume", "volume"], "cannot create");
-    assert_eq!(problems(&volume.device()), ["state", "fencing", "standby", "versions"]);
+    assert_eq!(problems(&volume.device()), ["state", "standby", "versions"]);
     assert!(fs::read(volume.device()).unwrap() == before);
 }
 

@@ -1,4 +1,5 @@
-//! A mount dies unfenced with an open file: only changes to the data of that file wait.
+//! A mount dies unfenced with an open file, on a volume without marks: only changes to the data of
+//! that file wait.
 //!
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -19,7 +20,8 @@ fn only_writes_to_the_open_file_of_a_dead_host_wait() {
     if !is_alone() {
         return;
     }
-    let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
+    let options = ["--recovery-ms", "11000", "-O", "^overwrite-checksums"];
+    let Some(volume) = Volume::with("64M", 1, &options) else { return };
     assert!(volume.outrider(&["tune", "--io-lifetime-ms", "3600000", "volume"]).status.success());
     let mut server = volume.serve_with(&[]);
     let mut dead = written(&volume, "at", "nowatchdog");

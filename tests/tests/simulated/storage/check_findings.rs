@@ -459,7 +459,7 @@ fn shared_blocks() -> Vec<Case> {
             draft.extent(12, 0, 60, Mapping::Data(Written::exclusive(BlockNo(CLONED))));
         }),
         clones(Id::SharedFlag, &[Id::SharedCount], |draft| {
-            draft.extent(3, 100, 2, Mapping::Reserved(BlockNo(CLONED + 12)));
+            draft.extent(3, 100, 2, Mapping::Reserved(BlockNo(CLONED + 12), Era(0)));
         }),
         clones(Id::Double, &[], |draft| draft.file(15, CLONED + 55, 2, true)),
         clones(Id::Double, &[], |draft| draft.freed = vec![draft.shared[2].extent]),

@@ -13,7 +13,7 @@ fn can_lay_out(key: &Key, value: &[u8]) -> bool {
     let Ok(ItemKey::Extent { last, .. }) = ItemKey::parse(key) else { return true };
     FileExtent::parse(last, value).ok().is_none_or(|extent| match extent.mapping {
         Mapping::Data(Written { at, .. })
-        | Mapping::Reserved(at)
+        | Mapping::Reserved(at, _)
         | Mapping::OfflineReserved(at) => at.0 + extent.len < VOLUME_BLOCKS,
         Mapping::Offline => true,
     })

@@ -226,7 +226,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     }
                     (piece.bytes.end, weight)
                 }
-                Mapping::Reserved(_) | Mapping::Offline | Mapping::OfflineReserved(_) => {
+                Mapping::Reserved(..) | Mapping::Offline | Mapping::OfflineReserved(_) => {
                     ((extent.last.0 + 1) * BLOCK, 1)
                 }
             };

@@ -6,7 +6,8 @@
 //!
 //! * A unit that matches keeps its checksum. So does one whose mismatch is not excused.
 //! * Any other unit gets the sum of two equal reads, which have followed a sync.
-//! * No file is settled while an evicted client can write it.
+//! * No byte is settled while an evicted client can change it. The doubt is all that tells an
+//!   [exposed](crate::client::fs::exposed) block from others.
 //! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
 //!   those ranges, or a sound overwrite, so the operator has to decide.
 //! * The position is part of the mark, so a new doubt in a region that it has passed resets it.
@@ -16,7 +17,7 @@ use super::pieces::{CorruptUnits, Piece};
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{Fs, OpAttempt, Stop};
 use crate::client::op::OpError;
-use crate::client::op::checksums::Settled;
+use crate::client::op::checksums::{PIECE_BYTES, Settled};
 use crate::format::Ino;
 use crate::format::checksums::Unit;
 use crate::format::item::{Inode, Mapping};
@@ -70,7 +71,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<u32, Stop> {
         let unit = inode.checksums.active_unit().filter(|_| doubt.start < inode.size);
         let extent = self.extent(ino, FileBlock(doubt.start / BLOCK))?;
-        let Some((unit, extent)) = unit.zip(extent) else {
+        let has_nothing_to_check = unit.is_none() && self.exposure(ino)?.is_none();
+        let Some(extent) = extent.filter(|_| !has_nothing_to_check) else {
             self.fs.changes.clear();
             return self.settle_below(ino, u64::MAX).map(|()| 1);
         };
@@ -84,6 +86,17 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.changes.clear();
             return self.settle_below(ino, first_data).map(|()| 1);
         }
+
+        let end = (doubt.start + 1).next_multiple_of(PIECE_BYTES);
+        let is_unstable = self.is_unstable(ino, &(doubt.start..end))?;
+        mutant!(SettledWhileExposed => let is_unstable = false);
+        if is_unstable {
+            return Err(OpError::Busy.into());
+        }
+        let Some(unit) = unit else {
+            self.fs.changes.clear();
+            return self.settle_below(ino, end).map(|()| 1);
+        };
 
         let piece = self.map_whole_large_units((ino, inode), unit, doubt.clone())?;
         self.settle_piece(ino, inode, &piece).map(|()| ADDED_WEIGHT)

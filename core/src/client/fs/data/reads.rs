@@ -108,6 +108,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             readable => readable.unwrap_or(Ok(end))?,
         };
         self.refuse_withheld(ino, from..end)?;
+        let is_first = !self.task.has_begun_read;
+        mutant!(UnstableRead => let is_first = false);
+        if is_first {
+            // It can wait for no other task once it has a buffer.
+            self.await_stable(ino, &(from..at.saturating_add(len.into()).min(inode.size)))?;
+        }
+
         let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
         let widen = |unit: Option<Unit>, bytes: Range<u64>| {
             unit.map_or(bytes.clone(), |unit| unit.span(unit.touched(&bytes)))
@@ -221,7 +228,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Mapping::Data(Written { at, .. }) => {
                 Ok((Place::Blocks(block_at(&extent, at, block)), to))
             }
-            Mapping::Reserved(at) => {
+            Mapping::Reserved(at, _) => {
                 mutant!(UnwrittenBlockSummed => {
                     return Ok((Place::Blocks(block_at(&extent, at, block)), to));
                 });

@@ -2,7 +2,7 @@
 
 extern crate std;
 
-use super::{Change, Patch, advance};
+use super::{Change, Eras, Patch, advance};
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping, Written};
@@ -25,7 +25,7 @@ fn blocks(extents: &[FileExtent]) -> Blocks {
 fn mapping(kind: u8, at: BlockNo) -> Mapping {
     match kind {
         0 => Mapping::Data(Written::exclusive(at)),
-        1 => Mapping::Reserved(at),
+        1 => Mapping::Reserved(at, Era(0)),
         2 => Mapping::OfflineReserved(at),
         3 => Mapping::Data(Written::cloned(at)),
         _ => Mapping::Offline,
@@ -53,8 +53,10 @@ fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
         (Change::Free | Change::Map(_), _) => None,
         (Change::Punch, mapping) => Some(mapping).filter(|mapping| !mapping.is_offline()),
         (Change::Release, Mapping::Data(_)) => Some(Mapping::Offline),
-        (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(Written::exclusive(at))),
-        (Change::Unwrite, Mapping::Data(it)) => (!it.is_cloned).then_some(Mapping::Reserved(it.at)),
+        (Change::Write, Mapping::Reserved(at, _)) => Some(Mapping::Data(Written::exclusive(at))),
+        (Change::Unwrite, Mapping::Data(it)) => {
+            (!it.is_cloned).then_some(Mapping::Reserved(it.at, Era(0)))
+        }
         (Change::Unshare, Mapping::Data(it)) => {
             Some(Mapping::Data(Written { is_cloned: false, ..it }))
         }
@@ -119,7 +121,7 @@ proptest! {
         use Change::{Free, Punch, Release, Share, Unwrite, Write};
         let changes = [Write, Unwrite, Free, Release, Punch, Share];
         let change = changes.get(change).copied().unwrap_or(Change::Map(at));
-        let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change, Era(0));
+        let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change, &Eras::default());
         let mapped = blocks(&old);
         let expected = mapped.iter().filter_map(|(&block, &mapping)| {
             let inside = (first..=last).contains(&block);
@@ -144,9 +146,9 @@ proptest! {
         prop_assume!(len > 0);
         let at = BlockNo(1000 + first + shift);
         let last = FileBlock(first + len - 1);
-        let patch = Patch::plan(&old, FileBlock(first), last, Change::Fill(at), Era(0));
+        let patch = Patch::plan(&old, FileBlock(first), last, Change::Fill(at), &Eras::default());
         let mut expected = mapped.clone();
-        expected.extend((0..len).map(|by| (first + by, Mapping::Reserved(BlockNo(at.0 + by)))));
+        expected.extend((0..len).map(|by| (first + by, Mapping::Reserved(BlockNo(at.0 + by), Era(0)))));
         check(&patch, &mapped, &expected)?;
     }
 }
@@ -156,7 +158,7 @@ fn patch_handles_the_highest_file_block() {
     let last = FileBlock::MAX;
     let extent =
         FileExtent { last, len: 4, mapping: Mapping::Data(Written::exclusive(BlockNo(10))) };
-    let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free, Era(0));
+    let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free, &Eras::default());
     let left = FileExtent { last: FileBlock(last.0 - 2), len: 2, ..extent };
     assert_eq!(patch.new, [left]);
     assert_eq!(patch.freed, [Extent::new(BlockNo(12), 2)]);

@@ -17,9 +17,11 @@
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
-use crate::format::Ino;
 use crate::format::bad_data::{BadRange, BadRanges, Fault};
+use crate::format::extent::Extent;
 use crate::format::item::Inode;
+use crate::format::key::FileBlock;
+use crate::format::{BlockNo, Ino};
 use crate::mutant;
 use core::ops::Range;
 
@@ -129,7 +131,30 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.known_bad_ranges().any(|entry| entry.fault == Fault::More && entry.ino == ino)
     }
 
-    fn await_bad_data_list(&mut self) -> Result<(), Stop> {
+    /// Lists the corrupt ones among relocated blocks at their new place. They begin at this block
+    /// of a file, and were at `from`.
+    pub(in crate::client::fs) fn relist_bad_data(
+        &mut self,
+        (ino, first): (Ino, FileBlock),
+        from: BlockNo,
+        to: Extent,
+    ) {
+        mutant!(RelocationUnlistsBadData => return);
+        let is_moved = |entry: &BadRange| {
+            entry.fault == Fault::Corrupt && entry.is_mapped_by(first, from, to.len())
+        };
+        let mut moved: BadRanges = BadRanges::default();
+        for entry in self.known_bad_ranges().filter(is_moved) {
+            let start = entry.first.max(first);
+            let blocks = (entry.end().min(first.0 + to.len()) - start.0) as u32;
+            let blkno = to.start().plus(start.0 - first.0);
+            moved.insert(BadRange { ino, first: start, blkno, blocks, ..entry });
+        }
+        moved.all().iter().for_each(|entry| self.fs.bad_data.insert(*entry));
+    }
+
+    /// Waits for a reading of the list that is new enough for the task.
+    pub(in crate::client::fs) fn await_bad_data_list(&mut self) -> Result<(), Stop> {
         let known = &mut self.fs.known_bad_data;
         let own = *self.task.bad_data_reading.get_or_insert(known.begun + 1);
         let needed = own.max(known.first_complete);

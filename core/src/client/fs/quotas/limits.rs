@@ -304,7 +304,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let len = to.min(blocks.end) - at;
             let charged = match mapping {
                 None => 0,
-                Some(Mapping::Reserved(_)) => {
+                Some(Mapping::Reserved(..)) => {
                     let charged = len.min(charged_unwritten);
                     charged_unwritten -= charged;
                     charged

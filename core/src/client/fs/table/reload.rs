@@ -20,11 +20,13 @@ impl Fs<'_> {
             // Saved with the mount's declarations.
             declared: _,
             retained: _,
+            exposed: _,
             // These start again in the new mount.
             secret: _,
             evidence: _,
             last_transfers: _,
             redirects: _,
+            relocations: _,
             unshare_pauses: _,
             unchanged: _,
             walks: _,

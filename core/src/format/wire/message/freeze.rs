@@ -26,7 +26,8 @@ record! {
     pub struct FreezeReportRecord [128] {
         /// A [`FreezeResult`]: 0 success, 1 already frozen, 2 no such freeze, 3 clients lack the
         /// feature, 4 clients are disconnected, 5 clients are evicted, 6 the timeout has expired, 7
-        /// another command has thawed, 8 not confirmed.
+        /// another command has thawed, 8 not confirmed. For a snapshot: 9 the exposed blocks of
+        /// evicted clients are still being relocated, 10 their copies do not fit.
         result: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -85,10 +86,14 @@ pub enum FreezeResult {
     Interrupted = 7,
     /// These clients have not confirmed that they stayed frozen.
     Unconfirmed = 8,
+    /// The blocks that these evicted clients have exposed are still being relocated.
+    Relocating = 9,
+    /// The volume has no room for the copies of those blocks.
+    NoRoom = 10,
 }
 
 impl FreezeResult {
-    const ALL: [FreezeResult; 8] = [
+    const ALL: [FreezeResult; 10] = [
         FreezeResult::Done,
         FreezeResult::AlreadyFrozen,
         FreezeResult::NotFrozen,
@@ -97,6 +102,8 @@ impl FreezeResult {
         FreezeResult::Expired,
         FreezeResult::Interrupted,
         FreezeResult::Unconfirmed,
+        FreezeResult::Relocating,
+        FreezeResult::NoRoom,
     ];
 }
 

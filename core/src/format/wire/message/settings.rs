@@ -42,8 +42,9 @@ record! {
         is_voter: u8,
         /// A [`Reason`]: 1 the node has not answered; 2 it lacks the features in `detail`; 3 its
         /// device has only `detail` blocks; 4 it cannot access block `detail`; 5 its connection
-        /// is not encrypted; 16 a voter to be added is not running; 17 a voter to be removed is
-        /// running; 18 it was not shut down cleanly. A receiver accepts any value.
+        /// is not encrypted; 6 it is evicted, and not fenced; 16 a voter to be added is not
+        /// running; 17 a voter to be removed is running; 18 it was not shut down cleanly. A
+        /// receiver accepts any value.
         reason: u8,
     }
 }
@@ -86,6 +87,8 @@ impl Reason {
     pub const IO: Reason = Reason(4);
     /// Its connection is not encrypted.
     pub const UNENCRYPTED: Reason = Reason(5);
+    /// It is evicted, and not fenced.
+    pub const UNFENCED: Reason = Reason(6);
     /// It is to be added, but is not running.
     pub const NOT_RUNNING: Reason = Reason(16);
     /// It is to be removed, but is running.

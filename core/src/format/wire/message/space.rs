@@ -53,9 +53,10 @@ record! {
         /// The [`Pool`]: 1 blocks for file data, 2 blocks for runs, 3 inode numbers, 4 run IDs, 6
         /// journal blocks. Among freed extents, with the feature `clones`: 8 blocks that gain a
         /// reference, 9 blocks that lose one. Only in the tree `references`: 10 the blocks of a
-        /// run.
+        /// run. Among freed extents, with the feature `overwrite-checksums`: 11 exposed blocks.
         pool: u8,
-        /// In pools 9 and 10, the birth of the blocks; otherwise zero.
+        /// In pools 9 and 10, the birth of the blocks. In pool 11, the era of the oldest eviction
+        /// that can have exposed them. Otherwise zero.
         birth: [u8; 3],
     }
 
@@ -256,7 +257,7 @@ pub struct PoolPart {
     pub start: u64,
     /// The length: at least 1, and the last number does not overflow.
     pub count: u32,
-    /// The birth of blocks that are dropped; otherwise 0.
+    /// The birth of blocks that are dropped, or the oldest eviction of exposed ones; otherwise 0.
     pub birth: Era,
 }
 
@@ -294,7 +295,7 @@ impl PoolPartRecord {
 
     fn parse(&self) -> Result<PoolPart, Malformed> {
         let (pool, birth) = (pool(self.pool)?, Era::from_bytes(self.birth));
-        if !matches!(pool, Pool::Drop | Pool::DropRun) {
+        if !matches!(pool, Pool::Drop | Pool::DropRun | Pool::Exposed) {
             reserved(&self.birth)?;
         }
         let part = PoolPart { pool, start: self.start.get(), count: self.count.get(), birth };

@@ -69,10 +69,13 @@ record! {
         /// evicted.
         standing: u8,
         /// Bit 0: connected. Bit 1: its locks are still to be recovered. Bit 2, which is sent only
-        /// over encrypted connections: its connection is encrypted.
+        /// over encrypted connections: its connection is encrypted. Bit 3: it is evicted, and has
+        /// exposed blocks in place of retained files. Bit 4: all of those that are written have been
+        /// relocated. Bit 5: read-only mounts read them in place, because no mount can write.
         flags: u8,
-        /// Zero.
-        reserved: [u8; 4],
+        /// If the last snapshot has failed because the copies of the exposed blocks do not fit:
+        /// their size in MiB, rounded up. Otherwise 0.
+        unfit_mib: U32,
     }
 
     /// A waiting lock request.
@@ -138,7 +141,13 @@ impl ClientStatusRecord {
     pub const RECOVERING: u8 = 2;
     /// In `flags`: the client's connection is encrypted.
     pub const ENCRYPTED: u8 = 4;
-    const FLAGS: u8 = Self::CONNECTED | Self::RECOVERING | Self::ENCRYPTED;
+    /// In `flags`: the evicted client has [exposed](crate::format::exposure) blocks.
+    pub const EXPOSES: u8 = 8;
+    /// In `flags`: all of those that are written have been relocated.
+    pub const RELOCATED: u8 = 16;
+    /// In `flags`: read-only mounts read them in place, because no mount can write.
+    pub const READ_IN_PLACE: u8 = 32;
+    const FLAGS: u8 = 2 * Self::READ_IN_PLACE - 1;
 
     /// Whether the client has a connection.
     #[must_use]
@@ -172,7 +181,7 @@ impl ClientStatusRecord {
         fences_failed: U16::new(3),
         standing: ClientLifecycle::Evicted as u8,
         flags: ClientStatusRecord::RECOVERING,
-        reserved: [0; 4],
+        unfit_mib: U32::ZERO,
     };
 }
 
@@ -211,7 +220,6 @@ impl<'p> ClientList<'p> {
         let sane = |record: &ClientStatusRecord| {
             ClientLifecycle::parse(record.standing).is_some()
                 && record.flags & !ClientStatusRecord::FLAGS == 0
-                && record.reserved == [0; 4]
         };
         let ordered = records.is_sorted_by(|a, b| a.client.get() < b.client.get());
         let valid = records.len() <= LIST_RECORDS_MAX && ordered && records.iter().all(sane);

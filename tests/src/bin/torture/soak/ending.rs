@@ -1,7 +1,6 @@
 //! The last checks of a soak, and the deliberate corruptions that must fail it.
 
 use super::events::{GROWTH_MIB, REMOVE_EXPORTS};
-use super::hosts::VOLUME_MIB;
 use super::{Soak, array, number};
 use outrider_cluster::Failure;
 use std::collections::BTreeMap;
@@ -55,7 +54,7 @@ impl Soak<'_> {
             self.run(host, if has_failed { UNMOUNT_AFTER_LOSS } else { "outrider umount $MOUNT" })?;
         }
         // Each growth leaves its spare super block in quarantine for good.
-        let former_spares = (self.mib - VOLUME_MIB) / GROWTH_MIB;
+        let former_spares = (self.mib - self.options.volume_mib()) / GROWTH_MIB;
         let blocks = self.wait("all space is free", "check $DEVICE", |check| {
             let blocks = &check["counts"]["blocks"];
             let is_empty = check["counts"]["inodes"] == 1

@@ -3,10 +3,10 @@
 //! # Invariants
 //!
 //! * A host is marked as failing before an event that may cost it its unsynced changes.
-//! * After each event all servers run, all mounts are connected, no client is quarantined, and
-//!   only failing hosts have become new clients. Once its [incidents](super::incidents) are
-//!   accepted, `status` is healthy on each host, unless the volume is still full, or it only
-//!   recalls an eviction.
+//! * After each event all servers run, all mounts are connected, no client is quarantined but
+//!   those that are [left unfenced](super::late_writes), and only failing hosts have become new
+//!   clients. Once its [incidents](super::incidents) are accepted, `status` is healthy on each
+//!   host, unless the volume is still full, or it only shows an eviction.
 //! * An event during the outage of a machine happens on another one.
 
 use super::health::LASTING;
@@ -61,6 +61,7 @@ impl Soak<'_> {
         self.is_calm = meanwhile.is_none() && !self.work.full.holds();
         self.act(event, None, rng)?;
         self.recover()?;
+        self.land_late_writes()?;
         // Otherwise the next events meet what the interrupted update has left.
         if [Some(event), meanwhile].contains(&Some(Event::Replicate))
             && !self.work.full.holds()
@@ -105,6 +106,7 @@ impl Soak<'_> {
         self.say(&event.to_string());
         match event {
             Event::PowerCut => self.fail(victim).outage(victim, Outage::Power, either)?,
+            Event::LateWrites => self.fail(host).die_writing(host)?,
             Event::MountCrash => self.fail(host).crash_mount(host)?,
             Event::ServerCrash => self.outage(slot, Outage::ServerKilled, short)?,
             Event::Partition => self.outage(slot, Outage::Network, short)?,
@@ -333,27 +335,33 @@ impl Soak<'_> {
         Ok(())
     }
 
-    fn wait_whole(&self) -> Result<(), Failure> {
+    pub(super) fn wait_whole(&self) -> Result<(), Failure> {
         self.wait("the cluster has recovered", "status $DEVICE", |status| {
             let (leader, hosts) = (&status["leader"], self.clients.len());
+            let is_unfenced =
+                |it: &&Value| self.unfenced.iter().any(|dead| it["client"] == dead.client);
+            let (dead, live): (Vec<_>, Vec<_>) =
+                array(&leader["mounts"]).iter().partition(is_unfenced);
+
             let is_whole = array(&status["slots_running"]).len() == self.slots()
                 && array(&status["slots_unreachable"]).is_empty()
-                && ["clients", "clients_connected"].iter().all(|it| leader[it] == hosts)
-                && ["clients_recovering", "blocks_quarantined"].iter().all(|it| leader[it] == 0)
-                && array(&leader["mounts"])
-                    .iter()
-                    .all(|it| it["standing"] == "mounted" && it["encrypted"] == true);
+                && leader["clients"] == hosts + self.unfenced.len()
+                && leader["clients_connected"] == hosts
+                && leader["clients_recovering"] == 0
+                && (leader["blocks_quarantined"] == 0 || !self.unfenced.is_empty())
+                && dead.iter().all(|it| it["standing"] == "evicted")
+                && live.iter().all(|it| it["standing"] == "mounted" && it["encrypted"] == true);
             is_whole.then_some(())
         })
     }
 
-    /// Waits until `status` is healthy on each host, but for the `excused` condition.
-    pub(super) fn wait_healthy(&self, excused: Option<&str>) -> Result<(), Failure> {
+    /// Waits until `status` is healthy on each host, but for the `excused` conditions.
+    pub(super) fn wait_healthy(&self, excused: &[&str]) -> Result<(), Failure> {
         (0..self.clients.len()).try_for_each(|host| {
             self.wait_on(host, "the volume is healthy", "status $DEVICE", |status| {
                 let conditions = array(&status["conditions"]);
                 let is_excused = !conditions.is_empty()
-                    && excused.is_some_and(|name| conditions.iter().all(|it| it["name"] == name));
+                    && conditions.iter().all(|it| excused.iter().any(|name| it["name"] == *name));
                 (status["state"] == "healthy" || is_excused).then_some(())
             })
         })
@@ -385,7 +393,8 @@ impl Soak<'_> {
         if !work.full.holds() {
             self.settle_incidents()?;
             // That notice lasts a minute, which would leave time for few events.
-            self.wait_healthy(Some("recent-eviction"))?;
+            let excused = ["recent-eviction", "client-unfenced"];
+            self.wait_healthy(&excused[..if self.unfenced.is_empty() { 1 } else { 2 }])?;
         }
         let roles = if self.options.images { 1 } else { 2 };
         self.usage.record(&*self.hosts, self.clients.len(), roles)

@@ -12,6 +12,8 @@ use std::path::PathBuf;
 
 /// The size of a new volume. It is small, so that its blocks are reused often.
 pub(super) const VOLUME_MIB: u64 = 256;
+/// The same with `--unfenced`, where the quarantine grows throughout.
+pub(super) const UNFENCED_VOLUME_MIB: u64 = 4096;
 /// The features that mkfs does not enable by default.
 pub(super) const FEATURES: &str = "quotas,wire-encryption,clones,snapshots,metadata-quotas";
 
@@ -59,6 +61,12 @@ pub(super) trait Hosts {
     fn set_outage(&mut self, slot: usize, outage: Outage, begins: bool) -> Result<(), Failure>;
 
     fn set_writes(&mut self, writes: Writes) -> Result<(), Failure>;
+
+    /// Cuts the power of a host while the disk keeps its writes back. Returns their offsets and
+    /// their data. The end of an [`Outage::Power`] starts it again.
+    fn cut_power_in_writes(&mut self, _host: usize) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+        Err(Failure::new("the disk of these hosts keeps no writes back"))
+    }
 
     /// Grows the disk, and rescans it on all machines.
     fn grow(&mut self, mib: u64) -> Result<(), Failure>;

@@ -5,7 +5,7 @@
 mod faulty_device;
 
 use super::Options;
-use super::hosts::{Connector, Hosts, Outage, VOLUME_MIB, Writes};
+use super::hosts::{Connector, Hosts, Outage, Writes};
 use super::symptoms::NodeLog;
 use faulty_device::{Fault, FaultyDevice};
 use outrider_cluster::guest::{self, Machine, Setup};
@@ -33,6 +33,8 @@ use std::{env, thread};
 
 /// The delay of each slow write. A path carries out one request at a time.
 const WRITE_DELAY: Duration = Duration::from_millis(20);
+/// The time for a busy host to submit a write, for a signal to stop it, or for its queue to drain.
+const SETTLING_TIME: Duration = Duration::from_millis(300);
 /// Starts a node that takes its log for the journal, and so gives each line its priority.
 const START_NODE: &str = r#"#!/bin/sh
 export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2)
@@ -76,7 +78,7 @@ impl Processes {
         let cluster = Cluster::new(volume, hosts + 1, hosts.into(), Interrupt::default());
         let mut this = Processes { cluster, paths: Vec::new(), search_path };
         let (disk, mut switch) = (this.disk(), Switch::new()?);
-        resize(&disk, VOLUME_MIB)?;
+        resize(&disk, options.volume_mib())?;
         let Cluster { servers, mounts, volume, .. } = &mut this.cluster;
         for server in servers.iter_mut() {
             server.device = this.paths.push_mut(FaultyDevice::thin(&disk)).path();
@@ -198,6 +200,21 @@ impl Hosts for Processes {
             });
         }
         Ok(())
+    }
+
+    fn cut_power_in_writes(&mut self, host: usize) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+        self.paths[host].keep_writes();
+        thread::sleep(SETTLING_TIME);
+
+        // A process cannot end during a write, and this one must not see it fail.
+        self.host(host).signal(Signal::STOP);
+        thread::sleep(SETTLING_TIME);
+        self.paths[host].fail_kept_writes();
+        let lost = self.lose_power(host);
+
+        thread::sleep(SETTLING_TIME);
+        let writes = self.paths[host].take_kept_writes();
+        lost.map(|()| writes)
     }
 
     fn grow(&mut self, mib: u64) -> Result<(), Failure> {

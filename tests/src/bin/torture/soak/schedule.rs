@@ -10,6 +10,8 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Event {
     PowerCut,
+    /// A power cut without a fence. The host's writes in flight land after the recovery.
+    LateWrites,
     MountCrash,
     ServerCrash,
     Partition,
@@ -67,6 +69,20 @@ pub(super) const STEADY: [Event; 13] = [
 /// The events after which the same clients go on within seconds, and no request may fail.
 pub(super) const FAILOVERS: [Event; 3] = [ServerCrash, Partition, Pause];
 
+/// The events that need no fence, however many hosts are dead.
+pub(super) const UNFENCED: [Event; 10] = [
+    LateWrites,
+    MountCrash,
+    ServerCrash,
+    Partition,
+    Pause,
+    SlowWrites,
+    Reload,
+    Snapshots,
+    Replicate,
+    Trim,
+];
+
 impl Event {
     /// The events that can happen during this one. None of them has to wait for its end.
     fn admits(self) -> &'static [Event] {
@@ -110,7 +126,7 @@ impl Event {
             AllPaths | HostWrites | Freeze => &[MountCrash, ServerCrash, Partition],
             MountCrash | FailedWrites | CorruptBlock | Reload | Snapshots | Trim | Resize
             | ServerChange | ImageLeads | LastingHostWrites | LastingFullVolume | LostWrites
-            | LostDevice => &[],
+            | LostDevice | LateWrites => &[],
         }
     }
 }

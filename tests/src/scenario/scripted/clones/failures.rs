@@ -121,7 +121,7 @@ fn bad_blocks() -> Result<(), Violation> {
 pub const RETAINED: Script = Script { name: "a retained file is cloned", run: retained };
 
 fn retained() -> Result<(), Violation> {
-    let mut pair = Pair::on(start(plan())?, Small)?;
+    let mut pair = Pair::on(start(plan().without_marks())?, Small)?;
     pair.run(&[Write(0, 1 << 20), Commit, Write(0, 9)])?;
     let stage = &mut pair.stage;
     let target = create_named(&mut stage.world, OTHER, "clone")?;

@@ -5,17 +5,19 @@
 //!
 //! * No survivor writes a block that the dead mount may still write: a checker verifies that.
 //! * Its files can be read a recovery window after its death, and written an I/O lifetime later.
+//!   On a volume with marks, which the odd seeds have, its writes have no lifetime, and nothing waits.
 
 use super::super::calls::{File, begin, call, fsync, write};
 use super::super::journals::stage::{OTHER, WRITER};
 use super::super::{Script, run};
 use super::{
     IDLE, LATE, LIFETIME, NEW, RECOVERY, THIRD, close, ends, open, overwrite, put, read,
-    start_with, within,
+    start_with, within, without_marks,
 };
 use crate::check::Violation;
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster::volume::formatted;
+use crate::sim::disk::abandoned::UNTIL_FENCED;
 use crate::sim::platform::TIMING;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};
@@ -24,6 +26,7 @@ use crate::trials::trials;
 use outrider_core::client::node::MountState;
 use outrider_core::client::op::{FallocateMode, Op, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
+use std::time::Duration;
 
 const HOSTS: [HostId; 3] = [WRITER, OTHER, THIRD];
 /// Only every second file is written, so there are more ranges than a declaration holds.
@@ -41,9 +44,11 @@ pub const HOSTS_DIE: Script =
 /// The first violation.
 pub fn hosts_die(seed: u64) -> Result<(), Violation> {
     // A write is submitted under the lease, and the servers count the lifetime from the eviction.
-    let io_lifetime = RECOVERY - TIMING.lease + LIFETIME;
-    let (mut stage, mut rng) =
-        (start_with(formatted(WRITER.0), true, io_lifetime)?, Rng::new(seed));
+    let (volume, io_lifetime) = match seed.is_multiple_of(2) {
+        true => (without_marks(), RECOVERY - TIMING.lease + LIFETIME),
+        false => (formatted(WRITER.0), UNTIL_FENCED),
+    };
+    let (mut stage, mut rng) = (start_with(volume, true, io_lifetime)?, Rng::new(seed));
     let mut names = Vec::new();
     for number in 0..FILES {
         let file = put(&mut stage, HOSTS[(3 * number / FILES) as usize], &number.to_string())?;
@@ -155,7 +160,8 @@ fn die(stage: &mut Cluster, rng: &mut Rng, names: &mut Vec<String>) -> Result<()
         calls.push(modify(stage, rng, *file, &NEW));
     }
     // The victim may have held none of these locks. Then it is evicted only later.
-    let until = died_at.plus(RECOVERY + LIFETIME + SECOND * 5);
+    let retention = if stage.volume.has_marks() { Duration::ZERO } else { LIFETIME };
+    let until = died_at.plus(RECOVERY + retention + SECOND * 5);
     for id in calls {
         ends(stage, survivor, id, until.since(stage.world.now()))?;
     }

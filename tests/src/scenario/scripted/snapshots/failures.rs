@@ -131,7 +131,7 @@ fn partitioned() -> Result<(), Violation> {
 pub const HOST_DIES: Script = Script { name: "a snapshot waits for a dead host", run: host_dies };
 
 fn host_dies() -> Result<(), Violation> {
-    let (mut pair, _) = with_snapshot(plan())?;
+    let (mut pair, _) = with_snapshot(plan().without_marks())?;
     pair.run(&[Write(0, 9), Write(0, 9)])?;
     let stage = &mut pair.stage;
     call(&mut stage.world, WRITER, fsync(pair.files[0]))?;

@@ -9,6 +9,7 @@ use outrider_core::check::Id;
 use outrider_core::format::item::Mapping;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
 use outrider_core::format::run::SEGMENT_BLOCKS;
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::{Block, BlockNo};
 use outrider_direct::{Device, Enabled, Error, Memory};
 use outrider_tests::check::image::check;
@@ -193,7 +194,7 @@ fn long_runs_get_parity_in_batches_on_a_nearly_full_volume() {
     let mut draft = Draft::consistent();
     (0..60).for_each(|number| draft.attribute(7, &format!("user.{number}"), &[number; 60_000]));
     for (start, end) in [(2400, 4096), (4200, 6000), (7400, VOLUME_BLOCKS - 1)] {
-        draft.extent(3, start, end - start, Mapping::Reserved(BlockNo(start)));
+        draft.extent(3, start, end - start, Mapping::Reserved(BlockNo(start), Era(0)));
     }
     let image = draft.lay_out().image();
     let mut disk = Disk::new(&image);

@@ -10,6 +10,7 @@ use outrider_core::format::item::{FileKind, Inode, Mapping};
 use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quota::{Limits, Usage};
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::super_block::Changes;
 use outrider_core::format::{BlockNo, Ino};
 use outrider_direct::{Error, Memory};
@@ -155,7 +156,7 @@ fn with_dead_run(is_in_file: bool) -> (DiskImage, DiskImage) {
         runs(&old).into_iter().map(|(_, run)| run).max_by_key(|run| run.blkno.get()).unwrap();
     let mut draft = Draft::consistent();
     if is_in_file {
-        draft.extent(3, 100, dead.blocks(), Mapping::Reserved(dead.extent().start()));
+        draft.extent(3, 100, dead.blocks(), Mapping::Reserved(dead.extent().start(), Era(0)));
     }
     let layout = draft.lay_out();
     let mut image = layout.image();
@@ -215,7 +216,7 @@ fn free_trees_of_several_levels_serve_a_server() {
     draft.volume =
         draft.volume.changed(&Changes { voters, ..Changes::default() }, [4; 32]).unwrap();
     for number in 0..700 {
-        draft.extent(3, 100 + number, 1, Mapping::Reserved(BlockNo(8000 + 2 * number)));
+        draft.extent(3, 100 + number, 1, Mapping::Reserved(BlockNo(8000 + 2 * number), Era(0)));
     }
     let mut layout = draft.lay_out();
     layout.of_tree(Tree::FreeByBlock).clear();
@@ -243,7 +244,7 @@ pub(super) fn full(mut draft: Draft, spare: u64) -> (DiskImage, DiskImage) {
         let mut draft = draft.clone();
         for (start, end) in extents.iter().map(|(start, blocks)| (*start, start + blocks)) {
             let start = if (512..runs_end).contains(&start) { runs_end } else { start };
-            draft.extent(3, 100 + start, end - start, Mapping::Reserved(BlockNo(start)));
+            draft.extent(3, 100 + start, end - start, Mapping::Reserved(BlockNo(start), Era(0)));
         }
         draft.lay_out()
     };
