@@ -132,6 +132,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Locks", "wire/message/lock.rs"),
     ("File locks", "wire/message/file_lock.rs"),
     ("Declarations", "file_set.rs"),
+    ("Exposed files and relocation", "wire/message/relocation.rs"),
     ("Space, runs and roots", "wire/message/space.rs"),
     ("Compaction", "wire/message/compact.rs"),
     ("Pins", "wire/message/pin.rs"),

@@ -428,7 +428,7 @@ impl<'m> Mount<'m> {
         let mut next = prefetch::step(now, mount, &mut self.engine);
         next |= self.with_space(|space, cx| space.step(now, cx));
         let Mount { engine, link, orphans, commit, .. } = self;
-        next |= self.relocator.step(now, mount, engine, link);
+        next |= self.relocator.step(now, mount, engine, link, &mut self.statfs);
         next |= self.compaction.step(now, mount, engine, link);
         next |= self.trimmer.step(now, mount, orphans, commit, engine, link);
         self.bad_blocks.collect(mount, engine);

@@ -104,7 +104,7 @@ record! {
         snapshots: TreeRoot,
         /// The manifest of a snapshot, while it is being copied or removed. It owns no runs.
         working: TreeRoot,
-        /// The era of the last snapshot that was ever created.
+        /// The last era that a snapshot or an eviction has begun.
         era: U32,
         /// The era of the newest snapshot that is not being deleted, or 0.
         horizon: U32,

@@ -59,9 +59,12 @@ pub(super) fn may_relocate(member: &Member) -> bool {
 }
 
 impl Relocations {
-    /// Begins a pass, unless one is in progress. Returns false if none is needed.
+    /// Begins a pass, unless one is in progress. Returns false if none is needed, or if retained
+    /// files would prevent the snapshot anyway.
     pub(super) fn begin_pass(&mut self, members: &Members<'_>) -> bool {
-        let is_needed = members.all().iter().any(Member::needs_relocation);
+        let retains = |it: &Member| it.was_evicted() && !it.is_harmless() && !it.needs_relocation();
+        let all = members.all();
+        let is_needed = all.iter().any(Member::needs_relocation) && !all.iter().any(retains);
         mutant!(ExposedInSnapshot => let is_needed = false);
         if is_needed && !self.is_running() {
             self.phase = Phase::Counting;
@@ -93,6 +96,11 @@ impl Relocations {
     /// The blocks for whose copies the last pass has found no room; 0 if it has ended otherwise.
     pub(super) fn unfit_blocks(&self) -> u64 {
         if let Phase::Unfit(blocks) = self.phase { blocks } else { 0 }
+    }
+
+    /// Whether the last pass has found no writable mount, or a block that cannot be copied.
+    pub(super) fn has_failed(&self) -> bool {
+        self.phase == Phase::Failed
     }
 
     /// Gives the pass to a mount, and gives up on mounts that are gone.

@@ -353,6 +353,7 @@ fn show_client(answer: &LeaderStatus, record: &ClientStatusRecord, names: &Names
         "exposes": record.flags & ClientStatusRecord::EXPOSES != 0,
         "relocated": record.flags & ClientStatusRecord::RELOCATED != 0,
         "read_in_place": record.flags & ClientStatusRecord::READ_IN_PLACE != 0,
+        "copy_failed": record.flags & ClientStatusRecord::PASS_FAILED != 0,
         "bytes_unfit": u64::from(record.unfit_mib.get()) << 20,
         "locked_ms": record.locked_ms.get(),
         "fences_failed": record.fences_failed.get(),

@@ -151,7 +151,7 @@ pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) ->
         let writes =
             retained(client).map_or(String::new(), |files| format!(". {}", files.consequence()));
         let reboot = match exposes(client) {
-            true => "Its files are usable. To get that space back, reboot",
+            true => "Its files are usable while their copies fit. To get that space back, reboot",
             false => "Reboot",
         };
         let copies = lack_of_copies(client);
@@ -177,6 +177,10 @@ fn lack_of_copies(client: &ClientStatusRecord) -> String {
             ". Until then, snapshots need room for a copy of {}, which the last one did not find",
             size::show(mib << 20)
         );
+    }
+    if client.flags & ClientStatusRecord::PASS_FAILED != 0 {
+        text += ". Until then, snapshots need a writable mount that can read all data that it was \
+                 overwriting, which the last one did not find";
     }
     if client.flags & ClientStatusRecord::READ_IN_PLACE != 0 {
         text += ". No mount can write, so read-only mounts read its files in place, and data that \

@@ -51,7 +51,7 @@ impl Retained {
     pub(crate) fn consequence(&self) -> String {
         let limit = match self.left() {
             Some(left) => format!("for at most {left}"),
-            None => "because the device has no I/O timeout".to_owned(),
+            None => "because nothing else would rule out a late write".to_owned(),
         };
         format!("Until then, writes to the files that it was writing wait, {limit}")
     }
@@ -94,7 +94,7 @@ mod tests {
         let all = Retained::of(declared.into(), &clients);
         assert_eq!(all.iter().map(|it| it.client).collect::<Vec<_>>(), [2, 3]);
         assert!(all[0].consequence().ends_with("for at most 43 s"), "{}", all[0].consequence());
-        assert!(all[1].consequence().ends_with("has no I/O timeout"));
+        assert!(all[1].consequence().ends_with("would rule out a late write"));
         assert!(all[1].value()["left_ms"].is_null());
         assert_eq!(all[1].cells(), ["client 3", "until fenced", "7 9-12"]);
     }

@@ -283,6 +283,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         RelocationUnreported => Script(late_writes::copies::CACHES),
         ReadOnlyAwaitsWriter => Script(late_writes::copies::READ_ONLY),
         RelocationNotRetried => Script(late_writes::copies::FULL),
+        RelocationFillsVolume => Script(late_writes::copies::FLOOR),
         PassIgnoresSpace => Script(late_writes::copies::NO_ROOM),
         RelocatedReadBeforeSync => Script(late_writes::failures::READER_DIES),
         RelocatedFromOneRead => Script(late_writes::failures::MISREAD),

@@ -168,6 +168,8 @@ pub const ALL: &[Script] = &[
     late_writes::copies::CACHES,
     late_writes::copies::READ_ONLY,
     late_writes::copies::FULL,
+    late_writes::copies::FULL_AT_REST,
+    late_writes::copies::FLOOR,
     late_writes::copies::NO_ROOM,
     late_writes::failures::READER_DIES,
     late_writes::failures::MISREAD,

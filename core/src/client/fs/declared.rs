@@ -20,8 +20,8 @@
 //! * Locks play no part: a file that hosts write in turn stays declared by all of them.
 //! * No file is written under a lock of its own before the first declaration is durable. Of a
 //!   client without one, a new leader retains only the groups that no other client holds.
-//! * On a volume with marks, that holds for any file that the client has not just created. A request
-//!   promises marks only when no write from before the feature can be in flight.
+//! * On a volume with marks, that holds for any file that the client has not just created. A
+//!   request promises marks only when no write from before the feature can be in flight.
 //! * The more requests writes have waited for recently, the more neighbours of a file are declared
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 

@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //!
-//! * No exposed block is written, freed, cloned, moved or sealed.
+//! * No exposed block is written, freed, cloned or moved. No unstable one is sealed.
 //! * No unstable block is returned to a program, unless no mount can write.
 //! * New blocks get the era of the newest eviction as their birth, so they are not exposed.
 //! * An eviction does not count under a lock that the mount has held since before it.

@@ -370,7 +370,7 @@ impl<'m> InoPool<'m> {
 pub(in crate::client) enum DataUse {
     /// Anything that has no reserve.
     Growth,
-    /// A write that replaces shared or exposed blocks before EOF, or a relocation that a call needs.
+    /// A write that replaces shared or exposed blocks before EOF.
     Overwrite,
 }
 

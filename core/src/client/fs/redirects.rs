@@ -123,8 +123,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         let bytes = bytes.start..end;
         if is_exposed {
             assert!(matches!(extent.mapping, Mapping::Data(_)), "a reservation is replaced first");
-            let redirected = self.redirect((ino, extent), bytes, usage);
-            return redirected.map_err(|stop| self.note_lack_of_space(stop));
+            // Growth would need space anyway, so it does not wait for any.
+            return self.redirect((ino, extent), bytes, usage).map_err(|stop| match usage {
+                DataUse::Overwrite => self.note_lack_of_space(stop),
+                DataUse::Growth => stop,
+            });
         }
 
         if self.cx.has_marks
@@ -303,6 +306,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             Some(patch) => self.put_patch(ino, patch),
             None => {}
+        }
+        // A truncation may not have waited for this block's relocation, so this has decided it.
+        if patch.as_ref().is_some_and(|patch| !patch.exposed.is_empty()) {
+            self.fs.changes.make_pending(ino);
         }
         if let Some(rests) = rests {
             let inode = self.file(ino)?;

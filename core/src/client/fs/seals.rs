@@ -21,15 +21,17 @@
 //!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
 //! * Each change that clears a seal raises the version.
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
-//!   file that has got another's blocks or relocated ones, or has lost a [checksum](super::checksums). No task writes
-//!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
+//!   file that has got another's blocks or relocated ones, or has lost a
+//!   [checksum](super::checksums). No task writes to a pending file. Other clients and a reloaded
+//!   mount need no list: they begin after a commit.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained) or has
-//!   [exposed](super::exposed) data. So no evicted client can change a sealed file.
+//!   [unstable](super::exposed) blocks. So no evicted client can change a sealed file.
 
 use super::{OpAttempt, Stop, Wait};
 use crate::client::op::Reply;
 use crate::format::Ino;
+use crate::format::exposure::Risk;
 use crate::format::item::Inode;
 use crate::mutant;
 use heapless::Vec;
@@ -67,7 +69,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     return self.seal(ino);
                 });
                 self.await_fence(ino)?;
-                self.await_unexposed(ino, &(0..inode.size))?;
+                self.await_risk_below(Risk::Unstable, ino, &(0..inode.size))?;
                 self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
             }
 

@@ -491,6 +491,11 @@ impl Task {
         self.purpose == Purpose::Relocate
     }
 
+    /// The task for the job of the [relocations](super::exposed::relocation).
+    pub(in crate::client) fn of_relocation() -> Task {
+        Task::new(Purpose::Relocate)
+    }
+
     /// Handles a failed read. Returns whether the task can go on without the item.
     pub fn skip_loading(&mut self) -> bool {
         let is_loading = matches!(self.state, OpState::Listing(Loading::At(..)));

@@ -12,6 +12,8 @@ use super::conditions::{Conditions, Lifecycle};
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::Park;
+use super::space::statfs::StatfsCache;
+use crate::client::fs::Task;
 use crate::client::fs::exposed::relocation::{Job, Outcome, Search};
 use crate::client::fs::exposed::requests::{Verdict, Wanted};
 use crate::format::snapshots::Era;
@@ -70,8 +72,11 @@ impl Relocator {
         mount: Conditions,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
+        statfs: &mut StatfsCache,
     ) -> Next {
         if let Some((job, outcome)) = engine.fs.relocations.poll_ended() {
+            // The next relocation depends on what other mounts have taken or freed.
+            statfs.refresh();
             self.on_ended(now, job, outcome, engine, link);
         }
         if mount.lifecycle != Lifecycle::Mounted || mount.is_preparing_reload {
@@ -97,7 +102,8 @@ impl Relocator {
             && let Some((origin, job)) = self.next_job(engine)
         {
             self.running = Some(origin);
-            engine.slots.begin_relocation(engine.fs.relocations.begin(job));
+            engine.fs.relocations.begin(job);
+            engine.slots.begin_relocation(Task::of_relocation());
         }
         self.retry_at.into()
     }

@@ -2,7 +2,8 @@
 //!
 //! An *initializing* write replaces bytes that the file must never show. Unwritten blocks may hold
 //! the data of another user, and the last block may hold truncated data past the end of the file.
-//! So first writes, redirects, relocations, appends and the zeroing of part of a block are initializing.
+//! So first writes, redirects, relocations, appends and the zeroing of part of a block are
+//! initializing.
 //!
 //! If one is lost, the mount has no copy to write again, so it *withdraws*: it drops its unsynced
 //! changes and reports itself as evicted, and its platform may replace it. A lost overwrite leaves

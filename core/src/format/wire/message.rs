@@ -74,7 +74,9 @@ pub use orphan::{INOS_MAX, InoSet, Inos};
 pub use partial_grant::{Exclusions, PartialGrant};
 pub use pin::{Pin, PinRecord, PinRequest, PinRequestRecord};
 pub use quota::{ShardGrant, ShardRecord};
-pub use relocation::{PassRecord, RELOCATION_BLOCKS_MAX, RelocationRecord};
+pub use relocation::{
+    Evictions, ExposedRange, ExposedRanges, PassRecord, RELOCATION_BLOCKS_MAX, RelocationRecord,
+};
 pub use reservation::{Preempt, PreemptRecord, Registered, RegisteredRecord, ReservationKey};
 #[cfg(test)]
 pub(super) use settings::samples as settings_samples;
@@ -110,7 +112,6 @@ use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
 use crate::format::bad_data::BadRange;
-use crate::format::exposure::ExposedRanges;
 use crate::format::features::{
     INCOMPAT_OVERWRITE_CHECKSUMS, INCOMPAT_SNAPSHOT_HOLDS, INCOMPAT_SNAPSHOTS,
 };

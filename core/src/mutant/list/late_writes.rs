@@ -39,6 +39,8 @@ macro_rules! with_late_write_mutants {
             ExposedInSnapshot,
             /// The relocation for a snapshot begins although its copies do not fit.
             PassIgnoresSpace,
+            /// Relocations take the last free blocks.
+            RelocationFillsVolume,
             /// A read-only mount waits for a relocation although no mount can write.
             ReadOnlyAwaitsWriter,
             /// A wait for the space of a relocation ends only with the fence.

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * A client refers to a slot from before its locks are released, in every term, until it is
-//!   fenced, or until the I/O lifetime of retained files has passed. The slot has at least the files
-//!   that it has declared.
+//!   fenced, or until the I/O lifetime of retained files has passed. The slot has at least the
+//!   files that it has declared.
 //! * If all slots are in use, clients share one, and its files count for each of them.
 
 use crate::arena::{Arena, ArenaFull};
@@ -95,7 +95,8 @@ impl<'m> RetainedFiles<'m> {
 
         let exposed = sets.iter().zip(&all).filter_map(|(set, uses)| {
             mutant!(EvictionsMerged if uses.evictions.is_some() => {
-                return Some((set, all.iter().filter_map(|it| it.evictions).reduce(Evictions::joined)?));
+                let evictions = all.iter().filter_map(|it| it.evictions);
+                return Some((set, evictions.reduce(Evictions::joined)?));
             });
             Some((set, uses.evictions?))
         });

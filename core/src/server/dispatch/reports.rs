@@ -170,15 +170,18 @@ impl Server<'_> {
         let has_only_readers = || {
             all.iter().any(|it| it.is_mounted() && it.is_read_only) && !all.iter().any(may_relocate)
         };
+        let has_failed = member.needs_relocation() && self.relocations.has_failed();
+        let exposes = match has_failed {
+            true => ClientStatusRecord::EXPOSES | ClientStatusRecord::PASS_FAILED,
+            false => ClientStatusRecord::EXPOSES,
+        };
         match member.eviction() {
             Some(it) if it.era == Era(0) || it.files_slot.is_none() => 0,
             Some(_) if member.is_harmless() => {
                 ClientStatusRecord::EXPOSES | ClientStatusRecord::RELOCATED
             }
-            Some(_) if has_only_readers() => {
-                ClientStatusRecord::EXPOSES | ClientStatusRecord::READ_IN_PLACE
-            }
-            Some(_) => ClientStatusRecord::EXPOSES,
+            Some(_) if has_only_readers() => exposes | ClientStatusRecord::READ_IN_PLACE,
+            Some(_) => exposes,
             None => 0,
         }
     }

@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! * A client gets no lock message while it lacks the current sets of retained and of exposed
-//!   files. Its session delivers in order, so it has them before any lock that an evicted client has
-//!   held.
+//!   files. Its session delivers in order, so it has them before any lock that an evicted client
+//!   has held.
 //! * Each term sends them to every client, even if they are empty.
 //! * Files stay exposed until a fence. So do retained ones if the device has no I/O timeout, or the
 //!   volume has marks. Locks never do: they stop far more than writes.

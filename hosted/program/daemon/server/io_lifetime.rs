@@ -1,7 +1,7 @@
 //! The I/O lifetime: how long a write of an unfenced client may still reach the device.
 //!
-//! On a volume with marks, it applies only to a client that was mounted before that feature, and is
-//! evicted before it has begun to mark.
+//! On a volume with marks, it applies only to the locks of a client that was mounted before that
+//! feature, and has never declared a file.
 
 use crate::volume::exclusive::holders::device_number;
 use outrider_core::format::quorum::Slot;

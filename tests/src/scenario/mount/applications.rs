@@ -11,12 +11,14 @@
 
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
+use crate::fixtures::journals::quarantined;
 use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
 use crate::model::kernel::history::History;
 use crate::model::kernel::host::{Host, Kernels};
 use crate::model::kernel::{Behaviour, Failure, Pid, Signal};
 use crate::model::name;
 use crate::sim::cluster::state;
+use crate::sim::cluster::volume::volume;
 use crate::sim::platform::{Platform, Visibility};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, Time};
@@ -24,6 +26,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, XattrMode, XattrNameBuf};
+use outrider_core::format::records::OwnerKind;
 use outrider_hal::Instant;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -292,7 +295,11 @@ impl Applications {
         let state = world.guest(app_host.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
         let space = || world.guest(app_host.host).map(|platform: &Platform| platform.mount.space());
-        let broken = broken.map(|broken| format!("{broken}; its volume has {:?}", space()));
+        let broken = broken.map(|broken| {
+            let image = world.disk().durable();
+            let of_clients = volume(image).map(|it| quarantined(image, &it, OwnerKind::Client));
+            format!("{broken}; its volume has {:?}, and dead clients keep {of_clients:?}", space())
+        });
         seen.violation = seen.violation.take().or(broken);
         if seen.has_done_enough(app_host.host) && mounted.host.threads.count() == 0 {
             kernel.shrink_all();

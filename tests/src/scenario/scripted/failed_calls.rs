@@ -18,6 +18,7 @@ use super::offline::agent::{BLOCK, write_op};
 use super::offline::resize;
 use super::quotas::allocate;
 use crate::check::Violation;
+use crate::fixtures::journals::{manifest, newest_root};
 use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
@@ -112,7 +113,7 @@ enum Fault {
     Write,
     /// The lease lapses, and the caller is killed.
     Kill,
-    /// No block can be read.
+    /// No run can be read.
     Read,
 }
 
@@ -330,9 +331,16 @@ fn run_attempts(stage: &mut Cluster, id: u64, attempts: u64) -> Result<bool, Vio
     Ok(stage.world.guest(WRITER).is_some_and(|platform: &Platform| !platform.has_ended(id)))
 }
 
+/// Makes all runs unreadable, or all blocks readable. The leader can still read its trees, without
+/// which a call that waits for a commit would not end.
 fn set_unreadable(stage: &mut Cluster, is_unreadable: bool) {
+    let image = stage.world.disk().image();
+    let root = newest_root(&image, &stage.volume).expect("it is in use");
+    let runs = manifest(&image, &stage.volume, &root);
     for blkno in (FIRST_BLKNO.0..stage.volume.blocks()).map(BlockNo) {
-        stage.world.disk_mut().make_unreadable(blkno, is_unreadable);
+        let is_in_run =
+            runs.iter().any(|run| (run.extent().start()..run.extent().end()).contains(&blkno));
+        stage.world.disk_mut().make_unreadable(blkno, is_unreadable && is_in_run);
     }
 }
 

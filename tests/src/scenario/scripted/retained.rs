@@ -1,5 +1,5 @@
-//! Scripts in which a mount dies unfenced on a volume without marks: only changes to the data of the
-//! files that it could still write wait, and those do. Those for declarations suit any volume.
+//! Scripts in which a mount dies unfenced on a volume without marks: only changes to the data of
+//! the files that it could still write wait, and those do. Those for declarations suit any volume.
 
 pub mod random;
 

@@ -73,7 +73,7 @@ fn late_writes_change_nothing_that_the_survivor_has_used() {
     let status = volume.status();
     assert!(status["leader"]["blocks_quarantined"].as_u64().unwrap() >= 4 * 64, "{status}");
     let reasons = status["reasons"].to_string();
-    assert!(reasons.contains(&format!("outrider fenced volume {client}")), "{reasons}");
+    assert!(reasons.contains(&format!("volume {client}`")), "{reasons}");
     volume.succeeds(&["check", "--snapshots", "volume"]);
 
     volume.succeeds(&["fenced", "volume", &client]);

@@ -1,5 +1,5 @@
-//! Changes of a file's size. The size changes at once, and a truncation then frees what lies past it
-//! in steps.
+//! Changes of a file's size. The size changes at once, and a truncation then frees what lies past
+//! it in steps.
 
 use super::BLOCK;
 use crate::client::fs::map::{Change, Patch};

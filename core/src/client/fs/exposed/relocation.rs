@@ -13,6 +13,7 @@
 //! * It changes no inode and no checksum. So the leader must hear of it as of an
 //!   [unversioned write](crate::client::fs::unchanged).
 //! * Data that is listed as bad is listed at its new place. Withheld and unreadable blocks stay.
+//! * It leaves some space, so that a backup of a large file does not stop the writers of others.
 //! * It has no claim while it waits for a lock, whose revoke may wait for a write-back.
 
 use super::copier::{Copied, Copier};
@@ -23,11 +24,11 @@ use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::DataUse;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
-use crate::client::fs::task::Purpose;
-use crate::client::fs::{Fs, OpAttempt, Stop, Task, Wait};
+use crate::client::fs::{Fs, OpAttempt, Stop, Wait};
 use crate::client::op::OpError;
 use crate::format::Ino;
 use crate::format::bad_data::Fault;
+use crate::format::checksums::Unit;
 use crate::format::exposure::Risk;
 use crate::format::item::{FileKind, Inode};
 use crate::format::key::{FileBlock, ItemKey, Key};
@@ -36,6 +37,10 @@ use crate::format::wire::message::PassRecord;
 use crate::lock::{GROUP_KEYS, Mode};
 use crate::mutant;
 use core::ops::Range;
+
+/// Relocations leave one block in this many available, or 1 GiB if that is less.
+const FLOOR_SHARE: u64 = 64;
+const FLOOR_BLOCKS_MAX: u64 = 1 << 18;
 
 /// The progress of a search of all exposed files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,8 +101,8 @@ pub(in crate::client::fs) struct RelocationTask {
     blocks: Option<Range<u64>>,
     /// The blocks that the copier has.
     copying: Option<Range<u64>>,
-    /// A block ahead that cannot be read.
-    unreadable: Option<u64>,
+    /// A unit ahead with a block that cannot be read. It stays whole, for one write to replace.
+    unreadable: Option<Range<u64>>,
     has_failed: bool,
 }
 
@@ -124,11 +129,10 @@ impl<'m> Relocations<'m> {
         Ok(Relocations { requests, copier, job: None, outcome: None, is_short: false, blocks: 0 })
     }
 
-    /// The task for a job, which must then be run.
-    pub(in crate::client) fn begin(&mut self, job: Job) -> Task {
+    /// Sets the job, for which a task must then be run.
+    pub(in crate::client) fn begin(&mut self, job: Job) {
         assert!(self.job.is_none(), "one task runs at a time");
         (self.job, self.outcome) = (Some(job), None);
-        Task::new(Purpose::Relocate)
     }
 
     /// Called when that task ends, also if the mount has failed it.
@@ -190,13 +194,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
 
         let piece = self.piece_around(blocks);
-        let usage = if piece == *blocks { DataUse::Overwrite } else { DataUse::Growth };
         self.finish_copy(ino)?;
         while let left = self.task.relocation().blocks.get_or_insert(piece.clone()).clone()
             && let Some(exposure) = self.exposure(ino)?
             && let Some(run) = self.next_run((ino, &exposure), &left)?
         {
-            let end = self.copy_or_skip(ino, &run, usage)?;
+            let end = self.copy_or_skip(ino, &run)?;
             self.task.relocation().blocks = Some(end..left.end);
         }
         Ok(if self.task.relocation().has_failed { Outcome::Failed } else { Outcome::Done })
@@ -204,14 +207,15 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Begins to copy the first blocks of a run, which ends the attempt. If they stay, it returns
     /// their end.
-    fn copy_or_skip(&mut self, ino: Ino, run: &Run, usage: DataUse) -> Result<u64, Stop> {
+    fn copy_or_skip(&mut self, ino: Ino, run: &Run) -> Result<u64, Stop> {
         let Range { start, mut end } = run.blocks;
         if run.risk == Risk::None {
             return Ok(end);
         }
-        match self.task.relocation().unreadable.filter(|block| run.blocks.contains(block)) {
-            Some(block) if block == start => return Ok(start + 1),
-            Some(block) => end = block,
+        let unreadable = self.task.relocation().unreadable.clone();
+        match unreadable.filter(|unit| unit.start < end && start < unit.end) {
+            Some(unit) if unit.start <= start => return Ok(unit.end.min(end)),
+            Some(unit) => end = unit.start,
             None => {}
         }
         // Its entry would stay behind.
@@ -223,11 +227,18 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(start + 1);
         }
 
+        let volume = &self.cx.volume;
+        let floor = (volume.blocks / FLOOR_SHARE).min(FLOOR_BLOCKS_MAX);
+        mutant!(RelocationFillsVolume => let floor = 0);
+        if volume.blocks_available < floor {
+            return Err(OpError::NoSpace.into());
+        }
+
         if run.risk == Risk::Unstable {
             self.await_bad_data_list()?;
         }
         self.await_admission(Effect::Converts)?;
-        self.redirect((ino, &run.extent), start * BLOCK..end * BLOCK, usage)?;
+        self.redirect((ino, &run.extent), start * BLOCK..end * BLOCK, DataUse::Growth)?;
 
         let to = self.fs.redirects.target(self.cx.op).expect("it has begun");
         let first = run.extent.mapping.blkno().expect("exposed blocks are on the device");
@@ -243,10 +254,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             Copied::All => self.map_copy(ino, &blocks)?,
             Copied::Unreadable(index) => {
                 let block = blocks.start + index;
+                let len = self.file(ino)?.checksums.active_unit().map_or(1, Unit::blocks);
+                let first = block - block % len;
                 self.note_bad_data(ino, block * BLOCK..(block + 1) * BLOCK, Fault::Unreadable)?;
                 self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
                 let state = self.task.relocation();
-                (state.unreadable, state.has_failed) = (Some(block), true);
+                (state.unreadable, state.has_failed) = (Some(first..first + len), true);
             }
             Copied::Failed => return Err(OpError::Io.into()),
         }

@@ -112,7 +112,7 @@ impl Requests {
 pub(in crate::client::fs) struct ExposureTask {
     /// The last verdict before its first wait.
     waits_after: Option<u64>,
-    /// The evictions up to this era have exposed none of its blocks below this one.
+    /// The evictions up to this era have put none of its blocks below this one at risk.
     unexposed_below: (Era, u64),
     /// It has found no space to replace an exposed block.
     pub(in crate::client::fs) lacks_space: bool,
@@ -162,6 +162,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         ino: Ino,
         bytes: &Range<u64>,
     ) -> Result<(), Stop> {
+        self.await_risk_below(Risk::Exposed, ino, bytes)
+    }
+
+    /// The same for the blocks with at least this risk.
+    pub(in crate::client::fs) fn await_risk_below(
+        &mut self,
+        risk: Risk,
+        ino: Ino,
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
         mutant!(ExposedPassedOn => return Ok(()));
         let Some(exposure) = self.exposure(ino)? else { return Ok(()) };
         let era = exposure.evictions.newest;
@@ -172,12 +182,11 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         while let Some(run) = self.next_run((ino, &exposure), &blocks)? {
             let Range { start, end } = run.blocks;
-            blocks.start = match run.risk {
-                Risk::None => end,
-                Risk::Exposed | Risk::Unstable => {
-                    let end = blocks.end.min((start + 1).next_multiple_of(PIECE_BLOCKS));
-                    self.await_relocation(ino, start..end, era)?
-                }
+            blocks.start = if run.risk < risk {
+                end
+            } else {
+                let end = blocks.end.min((start + 1).next_multiple_of(PIECE_BLOCKS));
+                self.await_relocation(ino, start..end, era)?
             };
             self.task.exposure.unexposed_below = (era, blocks.start);
         }

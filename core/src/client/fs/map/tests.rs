@@ -148,7 +148,8 @@ proptest! {
         let last = FileBlock(first + len - 1);
         let patch = Patch::plan(&old, FileBlock(first), last, Change::Fill(at), &Eras::default());
         let mut expected = mapped.clone();
-        expected.extend((0..len).map(|by| (first + by, Mapping::Reserved(BlockNo(at.0 + by), Era(0)))));
+        let reserved = |by| Mapping::Reserved(BlockNo(at.0 + by), Era(0));
+        expected.extend((0..len).map(|by| (first + by, reserved(by))));
         check(&patch, &mapped, &expected)?;
     }
 }

@@ -1,15 +1,101 @@
-//! Payloads for the files that evicted clients have exposed, and for the relocation of their blocks.
+//! Payloads for the files in which evicted clients have exposed blocks, and for their relocation.
 
 use super::super::{Malformed, exact, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
-use crate::format::exposure::{ExposedRange, ExposedRanges};
+use crate::error::Corruption;
+use crate::format::Ino;
 use crate::format::file_set::FILE_RANGES_MAX;
 use crate::format::key::FileBlock;
+use crate::format::snapshots::Era;
 use crate::record;
+use zerocopy::FromBytes;
 use zerocopy::little_endian::{U32, U64};
 
 /// The most blocks in a [`RelocationRecord`]: the longest read, at any offset.
 pub const RELOCATION_BLOCKS_MAX: u32 = 512;
+
+record! {
+    /// Consecutive files that the same evicted clients have declared.
+    ///
+    /// The ranges of a list ascend, and do not overlap.
+    pub struct ExposedRange [24] {
+        /// The first inode.
+        first: U64,
+        /// The last inode; not below the first.
+        last: U64,
+        /// The era of the oldest of those evictions; not 0.
+        oldest: U32,
+        /// That of the newest.
+        newest: U32,
+    }
+}
+
+/// The eras of the evictions that concern a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Evictions {
+    /// The lowest.
+    pub oldest: Era,
+    /// The highest.
+    pub newest: Era,
+}
+
+impl Evictions {
+    /// One eviction.
+    #[must_use]
+    pub fn one(era: Era) -> Evictions {
+        Evictions { oldest: era, newest: era }
+    }
+
+    /// These and the `other` ones.
+    #[must_use]
+    pub fn joined(self, other: Evictions) -> Evictions {
+        Evictions { oldest: self.oldest.min(other.oldest), newest: self.newest.max(other.newest) }
+    }
+}
+
+impl ExposedRange {
+    /// The inodes from `first` to `last`.
+    #[must_use]
+    pub fn new(first: Ino, last: Ino, Evictions { oldest, newest }: Evictions) -> ExposedRange {
+        let (first, last) = (first.0.into(), last.0.into());
+        ExposedRange { first, last, oldest: oldest.0.into(), newest: newest.0.into() }
+    }
+
+    /// The evictions that concern its files.
+    #[must_use]
+    pub fn evictions(&self) -> Evictions {
+        Evictions { oldest: Era(self.oldest.get()), newest: Era(self.newest.get()) }
+    }
+
+    pub(in crate::format) fn is_valid(&self) -> bool {
+        let Evictions { oldest, newest } = self.evictions();
+        self.first.get() <= self.last.get()
+            && Era(0) < oldest
+            && oldest <= newest
+            && newest < Era::NEVER
+    }
+}
+
+/// Validated ranges, as they are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExposedRanges<'p>(pub(in crate::format) &'p [ExposedRange]);
+
+impl<'p> ExposedRanges<'p> {
+    /// Parses a payload. It may be empty.
+    pub fn parse(bytes: &'p [u8]) -> Result<ExposedRanges<'p>, Corruption> {
+        let ranges = <[ExposedRange]>::ref_from_bytes(bytes).map_err(|_| Corruption::Bounds)?;
+        let is_valid = ranges.len() <= FILE_RANGES_MAX
+            && ranges.iter().all(ExposedRange::is_valid)
+            && ranges.is_sorted_by(|one, next| one.last.get() < next.first.get());
+        if is_valid { Ok(ExposedRanges(ranges)) } else { Err(Corruption::Value) }
+    }
+
+    /// The ranges, in ascending order.
+    #[must_use]
+    pub fn records(&self) -> &'p [ExposedRange] {
+        self.0
+    }
+}
 
 record! {
     /// Blocks of a file that are to be relocated, as far as they are exposed.

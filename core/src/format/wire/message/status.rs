@@ -70,8 +70,9 @@ record! {
         standing: u8,
         /// Bit 0: connected. Bit 1: its locks are still to be recovered. Bit 2, which is sent only
         /// over encrypted connections: its connection is encrypted. Bit 3: it is evicted, and has
-        /// exposed blocks in place of retained files. Bit 4: all of those that are written have been
-        /// relocated. Bit 5: read-only mounts read them in place, because no mount can write.
+        /// exposed blocks in place of retained files. Bit 4: all of those that are written have
+        /// been relocated. Bit 5: read-only mounts read them in place, because no mount can write.
+        /// Bit 6: the last snapshot has failed, because no mount could copy them.
         flags: u8,
         /// If the last snapshot has failed because the copies of the exposed blocks do not fit:
         /// their size in MiB, rounded up. Otherwise 0.
@@ -147,7 +148,9 @@ impl ClientStatusRecord {
     pub const RELOCATED: u8 = 16;
     /// In `flags`: read-only mounts read them in place, because no mount can write.
     pub const READ_IN_PLACE: u8 = 32;
-    const FLAGS: u8 = 2 * Self::READ_IN_PLACE - 1;
+    /// In `flags`: the last snapshot has failed, because no mount could copy them.
+    pub const PASS_FAILED: u8 = 64;
+    const FLAGS: u8 = 2 * Self::PASS_FAILED - 1;
 
     /// Whether the client has a connection.
     #[must_use]

@@ -33,7 +33,8 @@ impl Soak<'_> {
         self.work.note_power_cut(host);
         let writes = self.hosts.cut_power_in_writes(host)?;
         self.say(&format!("  of host {host}, with {} writes in flight", writes.len()));
-        *self.counts.entry("(writes kept back)".into()).or_default() += writes.len() as u64;
+        *self.counts.entry("(writes in flight at a death)".into()).or_default() +=
+            writes.len() as u64;
         self.unfenced.push(Unfenced { client: self.clients[host], writes });
 
         self.work.hang_up(host);

@@ -4,15 +4,16 @@ use super::super::Script;
 use super::super::calls::{File, begin, call, change, create_named, outcome};
 use super::super::checksums::fill_volume;
 use super::super::journals::stage::OTHER;
-use super::super::offline::agent::{BLOCK, blocks, read_op};
+use super::super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::super::offline::resize;
 use super::super::snapshots::{self, await_answer, begin_request, expect_creation};
-use super::scene::{Death, Scene, THIRD, plan};
+use super::scene::{Death, SIZE, Scene, THIRD, plan};
 use crate::check::Violation;
 use crate::scenario::events::snapshots::{creation, spec};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, SECOND};
-use outrider_core::client::op::{FallocateMode, Op, OpError};
+use outrider_core::client::op::archive::ByteRange;
+use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::wire::message::FreezeResult;
 
@@ -149,10 +150,26 @@ fn full() -> Result<(), Violation> {
     scene.land_and_finish()
 }
 
-/// A snapshot's copies do not fit, so none is made. After space is freed, it succeeds.
-pub const NO_ROOM: Script = Script { name: "a snapshot's relocations do not fit", run: no_room };
+/// Growth fails as on any full volume, and the archiver can still free space.
+pub const FULL_AT_REST: Script =
+    Script { name: "a dead host's file is at rest on a full volume", run: full_at_rest };
 
-fn no_room() -> Result<(), Violation> {
+fn full_at_rest() -> Result<(), Violation> {
+    let mut scene = Scene::after(plan().features(INCOMPAT_DEFAULT), Death::Append)?;
+    let filler = create_named(&mut scene.stage.world, OTHER, "filler")?;
+    fill_volume(&mut scene.stage, filler)?;
+
+    let append = write_op(scene.file, WriteAt::End, &[0; 2 * BLOCK as usize]);
+    scene.stage.answers(OTHER, &append, Err(OpError::NoSpace))?;
+    scene.stage.close_file(scene.file)?;
+    let sealed = scene.stage.seal(OTHER, scene.file.ino)?;
+    scene.stage.changes(OTHER, &sealed.release(ByteRange::ALL), SIZE.div_ceil(BLOCK))?;
+    scene.finish()
+}
+
+/// Leaves 8 MiB of a dead host's file in doubt, and about this much space. Returns the file that
+/// has the rest.
+fn short_of_space(free: u64) -> Result<(Scene, File), Violation> {
     let mut scene = Scene::new(plan())?;
     for _ in 0..2 {
         (0..8).try_for_each(|number| scene.write_synced(number * MIB, MIB))?;
@@ -165,9 +182,36 @@ fn no_room() -> Result<(), Violation> {
     while scene.stage.result(OTHER, &Op::Fallocate { ino, handle, at: size, len, mode })?.is_ok() {
         size += len;
     }
-    call(&mut scene.stage.world, OTHER, resize(filler.ino, size - 10 * MIB))?;
+    call(&mut scene.stage.world, OTHER, resize(ino, size - free))?;
     scene.stage.wait(SECOND * 6)?;
+    Ok((scene, filler))
+}
 
+/// The reads of a file whose copy does not fit leave space for other files.
+pub const FLOOR: Script = Script { name: "relocations leave some space", run: floor };
+
+fn floor() -> Result<(), Violation> {
+    let (mut scene, _) = short_of_space(7 * MIB)?;
+    let world = &mut scene.stage.world;
+    let File { ino, handle, .. } = scene.file;
+    let read = |number| Op::Read { ino, handle, at: number * MIB, len: MIB as u32 };
+    let reads: Vec<u64> = (0..8).map(|number| begin(world, OTHER, read(number))).collect();
+    let mut ended = 0;
+    for id in reads {
+        ended += usize::from(outcome(world, OTHER, id, SECOND * 2)?.is_some());
+    }
+    scene.stage.require(&format!("some reads wait, and {ended} end"), (1..8).contains(&ended))?;
+
+    let other = create_named(&mut scene.stage.world, OTHER, "other")?;
+    let write = write_op(other, WriteAt::Offset(0), &vec![0; MIB as usize]);
+    scene.stage.answers(OTHER, &write, Ok(Reply::Count(MIB as u32)))
+}
+
+/// A snapshot's copies do not fit, so none is made. After space is freed, it succeeds.
+pub const NO_ROOM: Script = Script { name: "a snapshot's relocations do not fit", run: no_room };
+
+fn no_room() -> Result<(), Violation> {
+    let (mut scene, filler) = short_of_space(10 * MIB)?;
     expect_creation(&mut scene.stage, &spec("s"), Ok(FreezeResult::NoRoom))?;
     let copied = scene.relocated(OTHER) + scene.relocated(THIRD);
     scene.stage.require("nothing is copied", copied == 0)?;

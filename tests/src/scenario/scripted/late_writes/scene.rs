@@ -7,14 +7,14 @@ use super::super::offline::resize;
 use super::super::snapshots::FEATURES;
 use crate::check::Violation;
 use crate::check::late_writes::LateWriteChecker;
-use crate::fixtures::journals::{items, newest_root};
+use crate::fixtures::journals::quarantined;
 use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::time::SECOND;
 use crate::sim::trace::HostId;
 use outrider_core::client::op::archive::{ArchiveOp, FileExtentRecord};
 use outrider_core::client::op::{FallocateMode, Op, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::key::FileBlock;
-use outrider_core::format::records::{QuarantineKey, list};
+use outrider_core::format::records::OwnerKind;
 use outrider_core::format::{BlockNo, ClientId};
 use zerocopy::FromBytes;
 
@@ -194,14 +194,7 @@ impl Scene {
     /// The exposed blocks in the quarantine, when the mounts have committed.
     pub(super) fn quarantined(&mut self) -> Result<u64, Violation> {
         self.stage.wait(SECOND * 6)?;
-        let (image, volume) = (self.stage.world.disk().durable(), &self.stage.volume);
-        let root = newest_root(image, volume).expect("it is in use");
-        let mut lists = items(image, volume, &root.fields().quarantine);
-        lists.retain(|key, _| {
-            QuarantineKey::ref_from_bytes(key).is_ok_and(|it| it.exposed().is_some())
-        });
-        let extents = lists.into_values().flat_map(|value| list(value).expect("a list"));
-        Ok(extents.map(|extent| extent.len()).sum())
+        Ok(quarantined(self.stage.world.disk().durable(), &self.stage.volume, OwnerKind::Exposed))
     }
 
     /// Fences the host that has died last, and confirms that.

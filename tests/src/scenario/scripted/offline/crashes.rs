@@ -1,7 +1,7 @@
 //! Scripts in which the power fails or a mount dies around a seal.
 
 use super::super::calls::{File, begin, begin_with, call, change, fsync, outcome, write};
-use super::super::journals::stage::{OTHER, WRITER};
+use super::super::journals::stage::{OTHER, WRITER, pair};
 use super::super::settings::each_cut;
 use super::super::{Script, run};
 use super::agent::{BLOCK, blocks, content, read_op, write_op};
@@ -201,7 +201,8 @@ fn truncated() -> Result<(), Violation> {
 pub const WRITER_DIES: Script = Script { name: "a mount dies before a seal", run: writer_dies };
 
 fn writer_dies() -> Result<(), Violation> {
-    let (mut stage, data) = (Cluster::new(&[])?, content(10));
+    let plan = pair(15).without_marks().certain_faults(&[]);
+    let (mut stage, data) = (plan.start()?, content(10));
     let file = stage.file_with(WRITER, "file", &data)?;
     let sealed = stage.released(WRITER, "released", &data)?;
     stage.changes(WRITER, &sealed.release(ALL), 0)?;

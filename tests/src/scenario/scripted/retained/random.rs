@@ -5,7 +5,8 @@
 //!
 //! * No survivor writes a block that the dead mount may still write: a checker verifies that.
 //! * Its files can be read a recovery window after its death, and written an I/O lifetime later.
-//!   On a volume with marks, which the odd seeds have, its writes have no lifetime, and nothing waits.
+//!   On a volume with marks, which the odd seeds have, its writes have no lifetime, and nothing
+//!   waits.
 
 use super::super::calls::{File, begin, call, fsync, write};
 use super::super::journals::stage::{OTHER, WRITER};
