@@ -215,7 +215,7 @@ impl<'m> Mount<'m> {
             ServerAnswer::Unshare(it) => unsharing::on_answer(Ok(it.blocks), &mut engine.slots),
             ServerAnswer::MountSnapshot => self.snapshots.on_held(),
             ServerAnswer::Declare | ServerAnswer::DeclareMarked => {
-                self.declarations.on_recorded(engine)
+                self.declarations.on_recorded(engine);
             }
             ServerAnswer::AskRelocation => self.relocator.on_answered(now, None, engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),

@@ -142,7 +142,7 @@ impl Relocator {
                 match outcome {
                     Outcome::Done | Outcome::Finished => {}
                     Outcome::NoSpace | Outcome::Later => {
-                        self.retry_at = Some(now.plus(RETRY_DELAY))
+                        self.retry_at = Some(now.plus(RETRY_DELAY));
                     }
                     Outcome::Failed => {
                         engine.fs.relocations.requests.judge(wanted, Verdict::Failed);

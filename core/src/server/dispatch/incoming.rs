@@ -319,7 +319,7 @@ impl Server<'_> {
             (Kind::Relocate, _) => self.relocations.on_answered(client, error, clients),
             (_, Some(ClientAnswer::RelocateAll(blocks))) => self.on_pass(now, client, Ok(blocks)),
             (Kind::RelocateAll, _) => {
-                self.on_pass(now, client, Err(error.unwrap_or(ErrorCode::Io)))
+                self.on_pass(now, client, Err(error.unwrap_or(ErrorCode::Io)));
             }
             (Kind::LimitsChanged, _) | (_, Some(_)) => {}
             // A client may refuse no other request.

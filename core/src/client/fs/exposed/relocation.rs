@@ -343,7 +343,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             match run.risk {
                 Risk::None => {}
                 Risk::Exposed | Risk::Unstable if search.counts_only => {
-                    search.blocks += end - start
+                    search.blocks += end - start;
                 }
                 Risk::Exposed | Risk::Unstable => {
                     search.block = (start + 1).next_multiple_of(PIECE_BLOCKS);

@@ -16,7 +16,7 @@ const CACHED: Ino = Ino(1 << 10);
 /// A mount with 800 slots for requests, of which 4 may be active.
 fn rig() -> Rig {
     let mut limits = MountLimits { requests: 801, active: 4, ..MountLimits::small() };
-    limits.locks.ops = limits.requests + limits.deletions + limits.prefetches + 1;
+    limits.locks.ops = limits.requests + limits.deletions + limits.prefetches + 2;
     limits.locks.locks = limits.locks.ops * limits.locks.holds_per_op + limits.locks.idle + 1;
     limits.fs.inodes = 6 * limits.locks.ops;
     let mut rig = Rig::with(&limits);

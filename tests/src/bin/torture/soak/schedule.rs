@@ -69,8 +69,9 @@ pub(super) const STEADY: [Event; 13] = [
 /// The events after which the same clients go on within seconds, and no request may fail.
 pub(super) const FAILOVERS: [Event; 3] = [ServerCrash, Partition, Pause];
 
-/// The events that need no fence, however many hosts are dead.
-pub(super) const UNFENCED: [Event; 10] = [
+/// The events that need no fence, however many hosts are dead. A trim of that large volume would
+/// take minutes.
+pub(super) const UNFENCED: [Event; 9] = [
     LateWrites,
     MountCrash,
     ServerCrash,
@@ -80,7 +81,6 @@ pub(super) const UNFENCED: [Event; 10] = [
     Reload,
     Snapshots,
     Replicate,
-    Trim,
 ];
 
 impl Event {
