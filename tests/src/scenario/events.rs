@@ -11,6 +11,7 @@
 mod bad_disk;
 mod checksums;
 pub mod clones;
+mod fences;
 pub mod freezes;
 pub mod pairs;
 mod patchers;
@@ -30,7 +31,8 @@ use crate::sim::time::{MINUTE, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::features::{
-    INCOMPAT_CHECKSUMS, INCOMPAT_CLONES, INCOMPAT_ONLINE, INCOMPAT_SNAPSHOTS,
+    INCOMPAT_CHECKSUMS, INCOMPAT_CLONES, INCOMPAT_ONLINE, INCOMPAT_OVERWRITE_CHECKSUMS,
+    INCOMPAT_SNAPSHOTS,
 };
 use outrider_core::format::super_block::Super;
 use snapshots::{Duty, Snapshotter};
@@ -253,6 +255,8 @@ impl Schedule {
         if self.has(Event::BadDisk) || self.has(Event::Scarcity) {
             patchers::add_to(world, setup.clone(), disk);
         }
+        let enables_marks = self.enabled & !self.features & INCOMPAT_OVERWRITE_CHECKSUMS != 0;
+        fences::Fences::add_to(world, setup.clone(), enables_marks && self.has(Event::Enable));
         changes.add_to(world, setup);
     }
 
