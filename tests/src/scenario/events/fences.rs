@@ -1,4 +1,4 @@
-//! An operator who fences dead clients, where the manual says that nothing else ends a wait.
+//! The fencing of dead clients by an operator, where the manual says that nothing else ends a wait.
 //!
 //! # Invariants
 //!
@@ -20,7 +20,7 @@ use std::time::Duration;
 use zerocopy::FromBytes;
 
 /// The time from the end of the events. Every late write has landed by then.
-const PATIENCE: Duration = Duration::from_secs(130);
+const DELAY: Duration = Duration::from_secs(130);
 
 /// See the module.
 pub(super) struct Fences {
@@ -57,7 +57,7 @@ impl Fences {
 
 impl Workload for Fences {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        let left = self.setup.end.plus(PATIENCE).since(world.now());
+        let left = self.setup.end.plus(DELAY).since(world.now());
         if !left.is_zero() {
             return Some(left);
         }
@@ -72,7 +72,7 @@ impl Workload for Fences {
         let request = ClientRequest::Fence(FenceConfirmation { client, nonce: None });
         match self.operator {
             None => {
-                self.operator = Some(world.add_host("operator", AdminRequest { volume, request }))
+                self.operator = Some(world.add_host("operator", AdminRequest { volume, request }));
             }
             Some(host) => {
                 world.with(host, |at: &mut Operator, _| {
