@@ -545,7 +545,12 @@ fn healed_and_synced() -> Result<(), Violation> {
     let File { ino, handle, .. } = pair.files[0];
     call(&mut pair.stage.world, WRITER, Op::Fsync { ino, handle, data_only: true })?;
 
+    // After the fence, the block is read at the address that the list has.
+    let client = pair.stage.mount(WRITER).client().expect("it is mounted");
     pair.stage.world.crash(WRITER);
+    pair.has_doubts(OTHER)?;
+    pair.stage.fence_manually(client)?;
+    pair.stage.wait(SECOND)?;
     pair.reads_elsewhere(0, 1)
 }
 
