@@ -60,6 +60,14 @@ const UNRELATED: &[libc::c_long] = &[
     libc::SYS_vfork,
 ];
 
+/// Calls that request the attributes of an open directory, and walk no path.
+const WITHOUT_PATH: &[libc::c_long] = &[
+    libc::SYS_fstat,
+    libc::SYS_getdents64,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_getdents,
+];
+
 /// Calls that are unrelated if their descriptor is a pipe, a socket or a terminal.
 const TRANSFERS: [libc::c_long; 4] =
     [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev];
@@ -78,6 +86,12 @@ pub struct SystemCall {
 }
 
 impl SystemCall {
+    /// Whether it is known to use only a descriptor.
+    #[must_use]
+    pub fn has_no_path(&self) -> bool {
+        !self.is_32_bit && WITHOUT_PATH.contains(&self.number)
+    }
+
     /// Parses a line of `/proc/TID/syscall`.
     fn parse(line: &str) -> Option<SystemCall> {
         let mut fields = line.split_ascii_whitespace();

@@ -158,6 +158,8 @@ struct ProcessState {
     retrying: bool,
     /// `/proc` would prove that it has left its last call.
     is_idle: bool,
+    /// It awaits a directory's attributes in getdents(2).
+    is_listing: bool,
     /// It waits for a locked page.
     is_blocked: bool,
     /// It waits for an inode's lock.

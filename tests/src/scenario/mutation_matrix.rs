@@ -342,7 +342,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         ReplyBeforeSync | RaiseNotAwaited | LookupChangesSize | ListingChangesSize
         | GraceListsNoThread | RunnableThreadPasses => Script(scripted::FOLLOWED),
         OpenTrustsKernel => Script(scripted::RESIZED_UNPRIVILEGED),
-        LateNameForgotten | LateAttributesKept => Script(scripted::STARVED),
+        LateNameForgotten | LateAttributesKept | ListingAwaitsNameDrop => Script(scripted::STARVED),
         LargeFileSharesLock | OpenFileSharesLock => Script(scripted::PAGES_SEPARATED),
         CrashForgetsReaders => Hosted("forgotten_reader_is_caught"),
         WaitingWriteBlocksReads => Hosted("read_behind_a_waiting_write_is_caught"),

@@ -92,6 +92,9 @@ pub trait Kernel {
     /// Observes a thread, and returns only what can be proven about it.
     async fn observe(&self, thread: u32) -> Observed;
 
+    /// Whether a thread that awaits a reply is known to be in a call that looks up no name.
+    async fn is_in_call_without_path(&self, thread: u32) -> bool;
+
     /// The other threads of the host that run, or wait for a processor.
     async fn runnable_threads(&self) -> Vec<u32>;
 

@@ -178,6 +178,10 @@ impl coherence::Kernel for Kernel {
         }
     }
 
+    async fn is_in_call_without_path(&self, thread: u32) -> bool {
+        self.0.borrow().processes.get(&Pid(thread)).is_some_and(|process| process.is_listing)
+    }
+
     async fn runnable_threads(&self) -> Vec<u32> {
         let state = self.0.borrow();
         state.counts.borrow_mut().grace_periods += 1;

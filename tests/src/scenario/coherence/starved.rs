@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! * A walk that begins after the change does not find the old name, and sees the new mode.
+//! * A listing of the directory, which was opened before, does not fail.
 
 use super::exact_reads::{OTHER_USER, file_path, run_seeds};
 use super::files::{Files, NAME, Own};
@@ -36,6 +37,8 @@ struct Case {
     file: Own,
     /// The late reply is that to a GETATTR, and the change a chmod.
     is_about_mode: bool,
+    /// The directory is listed before the walk.
+    is_listed: bool,
     starved_for: Duration,
     /// The time from the reply to the change.
     changed_after: Duration,
@@ -43,15 +46,15 @@ struct Case {
 
 /// Runs each case.
 pub(in crate::scenario) fn run() -> Result<(), Violation> {
-    run_seeds(0..6, world)
+    run_seeds(0..9, world)
 }
 
 fn world(seed: u64) -> World {
     let (cluster, files) = Files::make(seed, 1, 0);
     let (starved_for, changed_after) =
-        [(LONG, 100 * MILLI), (2 * LONG, LONG), (LONG, LONG + 100 * MILLI)][seed as usize / 2];
-    let case =
-        Case { file: files.of("one"), is_about_mode: seed % 2 == 1, starved_for, changed_after };
+        [(LONG, 100 * MILLI), (2 * LONG, LONG), (LONG, LONG + 100 * MILLI)][seed as usize / 3];
+    let (is_about_mode, is_listed) = (seed % 3 == 1, seed % 3 == 2);
+    let case = Case { file: files.of("one"), is_about_mode, is_listed, starved_for, changed_after };
 
     let has_begun = Rc::new(Cell::new(false));
     let mut hosts = Hosts::new(seed, SECOND, move |boot| {
@@ -97,7 +100,16 @@ async fn change(thread: &Thread, case: Case, has_begun: &Cell<bool>) -> Result<(
     let Thread { process, kernel, log, .. } = thread;
     process.idle(until(|| has_begun.get().then_some(()))).await;
     let runs_at = kernel.now().plus(case.starved_for + 50 * MILLI);
-    process.idle(kernel.sleep(case.changed_after)).await;
+    let there = log.kernel(0).expect("it has booted");
+    let walker = Process::new(&there, Pid(WALKER)).as_user(OTHER_USER);
+    let mut listed = None;
+    if case.is_listed {
+        // From the second open on, a listing uses the kernel's pages and asks for attributes.
+        let dir = there.pin(case.file.dir);
+        walker.closedir(walker.opendir(&dir).await?);
+        listed = Some(walker.opendir(&dir).await?);
+    }
+    walker.idle(process.idle(kernel.sleep(case.changed_after))).await;
 
     if case.is_about_mode {
         process.chmod(&file_path(), 0o600).await?;
@@ -106,8 +118,10 @@ async fn change(thread: &Thread, case: Case, has_begun: &Cell<bool>) -> Result<(
     }
     process.idle(until(|| (kernel.now() >= runs_at).then_some(()))).await;
 
-    let there = log.kernel(0).expect("it has booted");
-    let walker = Process::new(&there, Pid(WALKER)).as_user(OTHER_USER);
+    if let Some(mut dir) = listed {
+        walker.getdents(&mut dir, usize::MAX).await?;
+        walker.closedir(dir);
+    }
     if case.is_about_mode {
         let mode = walker.inode_attributes(&there.pin(case.file.ino)).await?.permissions;
         log.require(log.epoch(), mode == 0o600, || format!("the mode is {mode:o} after a chmod"));

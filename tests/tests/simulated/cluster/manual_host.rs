@@ -95,6 +95,10 @@ impl Kernel for Host {
         false
     }
 
+    async fn is_in_call_without_path(&self, _: u32) -> bool {
+        false
+    }
+
     async fn runnable_threads(&self) -> Vec<u32> {
         Vec::new()
     }

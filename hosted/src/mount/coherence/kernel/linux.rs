@@ -5,7 +5,7 @@ use crate::fuse::{CachedAttributes, Notified, Notifier, Replies, Values};
 use crate::mount::coherence::PagePolicy;
 use crate::sync::{locked, unpoisoned};
 use crate::sys::blocking_pool::BlockingPool;
-use crate::sys::calls::{has_exited, is_in_unrelated_call, sleep_state};
+use crate::sys::calls::{awaited_call, has_exited, is_in_unrelated_call, sleep_state};
 use crate::sys::threads;
 use outrider_core::format::Ino;
 use outrider_hal::Instant;
@@ -175,6 +175,11 @@ impl Kernel for Linux {
             }
         };
         self.probe(thread, observe).unwrap_or(Observed::Unknown)
+    }
+
+    async fn is_in_call_without_path(&self, thread: u32) -> bool {
+        let call = self.probe(thread, move || awaited_call(thread, PROBE_TIMEOUT)).flatten();
+        call.is_some_and(|call| call.has_no_path())
     }
 
     async fn runnable_threads(&self) -> Vec<u32> {

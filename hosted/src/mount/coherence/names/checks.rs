@@ -8,11 +8,14 @@ use crate::mount::coherence::{Action, Answer, Coherence, Kernel, Work};
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, Reply, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
+use outrider_core::mutant;
 use std::time::Duration;
 
 /// The drop of a name needs the directory's inode lock, which the waiting call may hold. After this
 /// time that call therefore gets ESTALE.
 const DROP_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The time between two looks at that call, which is visible only once its thread sleeps.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A GETATTR whose id a lookup is using.
 #[derive(Debug)]
@@ -85,20 +88,33 @@ impl Coherence {
     }
 
     /// Waits until a directory's wrong names are dropped, or else fails its GETATTR.
+    ///
+    /// A call on the open directory does not wait. It meets no name, and Linux would not repeat it.
+    /// A listing also holds the lock that the drop needs.
     pub(in crate::mount::coherence) async fn await_name_drops(
         &self,
         kernel: &impl Kernel,
         (dir, thread): (Ino, u32),
         answer: &mut Answer<'_>,
     ) {
+        answer.ttl.attributes = Duration::ZERO;
         let deadline = kernel.now().plus(DROP_DELAY_MAX);
         let is_held = || self.metadata.with_late_names(|late| late.holds(dir, thread));
-        until(kernel, || (!is_held() || deadline <= kernel.now()).then_some(())).await;
 
-        answer.ttl.attributes = Duration::ZERO;
-        if is_held() {
-            self.metadata.with_late_names(|late| late.set_repeating(thread, true));
-            *answer.result = Err(OpError::Stale);
+        while is_held() {
+            let may_walk = !kernel.is_in_call_without_path(thread).await;
+            mutant!(ListingAwaitsNameDrop => let may_walk = true);
+            if !may_walk || !is_held() {
+                return;
+            }
+            if deadline <= kernel.now() {
+                self.metadata.with_late_names(|late| late.set_repeating(thread, true));
+                *answer.result = Err(OpError::Stale);
+                return;
+            }
+
+            let next_look = kernel.now().plus(LOOK_INTERVAL).min(deadline);
+            until(kernel, || (!is_held() || next_look <= kernel.now()).then_some(())).await;
         }
     }
 

@@ -28,21 +28,19 @@ impl Process {
 
     /// Lists a directory.
     pub async fn list(&self, path: &Path) -> Result<()> {
-        self.retried(async || {
-            let (pin, kind) = self.walk(path).await?;
-            if kind != FileKind::Directory {
-                return failed(OpError::NotDirectory);
-            }
-            let mut dir = self.opendir(&pin).await?;
-            let listed = async {
-                while !self.getdents(&mut dir, usize::MAX).await?.is_empty() {}
-                Ok(())
-            };
-            let listed = listed.await;
-            self.closedir(dir);
-            listed
-        })
-        .await
+        let open = async || match self.walk(path).await? {
+            (pin, FileKind::Directory) => self.opendir(&pin).await,
+            _ => failed(OpError::NotDirectory),
+        };
+        let mut dir = self.retried(open).await?;
+
+        let listed = async {
+            while !self.getdents(&mut dir, usize::MAX).await?.is_empty() {}
+            Ok(())
+        };
+        let listed = listed.await;
+        self.closedir(dir);
+        listed
     }
 
     /// Opens a directory that is in use.
@@ -84,7 +82,10 @@ impl Process {
     pub async fn getdents(&self, dir: &mut OpenDir, count: usize) -> Result<Vec<Vec<u8>>> {
         let _held = self.lock(&dir.pin, RwMode::Shared).await;
         if dir.is_caching && dir.pos == 0 {
-            self.getattr(&dir.pin).await?;
+            self.state().is_listing = true;
+            let attributes = self.getattr(&dir.pin).await;
+            self.state().is_listing = false;
+            attributes?;
         }
         let cached = dir.is_caching.then(|| self.listing(&dir.pin).read(dir.pos, count)).flatten();
         let entries = match cached {

@@ -186,6 +186,10 @@ impl Kernel for Host {
         Observed::Unknown
     }
 
+    async fn is_in_call_without_path(&self, _: u32) -> bool {
+        false
+    }
+
     async fn runnable_threads(&self) -> Vec<u32> {
         self.listings.update(|count| count + 1);
         self.threads.borrow().keys().copied().collect()
