@@ -331,8 +331,8 @@ impl Records {
             OwnerKind::Spare => return Err(Corruption::Mismatch),
             OwnerKind::Exposed => {
                 let first = list(value)?[0].start();
-                let (era, _) =
-                    key.exposed().filter(|it| it.1 == first).ok_or(Corruption::Mismatch)?;
+                let names_list = |(_, named): &(_, BlockNo)| *named == first;
+                let (era, _) = key.exposed().filter(names_list).ok_or(Corruption::Mismatch)?;
                 self.check_next(leaf, era.0.into(), self.counters.era, context.log);
             }
             OwnerKind::Client => {

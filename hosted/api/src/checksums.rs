@@ -72,8 +72,8 @@ impl Piece {
 impl Volume {
     /// Applies an action to the start of a range. Repeat it from [`Checksums::next`] for the rest.
     /// An fsync on this mount makes the changes durable. Adding gives [`Error::Busy`] while a
-    /// failed host may still write the file, and [`Error::NotSupported`] without the feature
-    /// `checksums`.
+    /// failed host may still write blocks of the file that cannot be copied, and
+    /// [`Error::NotSupported`] without the feature `checksums`.
     pub fn checksums(
         &self,
         ino: Ino,

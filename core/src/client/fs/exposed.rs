@@ -20,6 +20,7 @@
 pub(in crate::client) mod copier;
 pub(in crate::client) mod relocation;
 pub(in crate::client) mod requests;
+mod unsynced;
 
 use super::data::BLOCK;
 use super::map::{Change, Eras, Patch};
@@ -42,6 +43,8 @@ use heapless::Deque;
 
 /// While space is ample, blocks are replaced in aligned pieces of this many: 1 MiB.
 const PIECE_BLOCKS: u64 = 256;
+/// A call for fewer blocks than this, 64 KiB, is taken for a random one. Its copy is as small.
+const SMALL_PIECE_BLOCKS: u64 = 16;
 /// The evictions that old grants are known to precede. For others they count.
 const ARRIVALS_MAX: usize = 8;
 
@@ -221,7 +224,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         usage: DataUse,
     ) -> Result<(), Stop> {
         let needed = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
-        let piece = self.piece_around(&needed);
+        let piece = self.piece_around(&needed, PIECE_BLOCKS);
         let piece = piece.start.max(extent.first().0)..piece.end.min(extent.last.0 + 1);
 
         // A write in flight may have begun before the extent counted as exposed.
@@ -243,24 +246,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.fs.changes.clear();
         self.put_patch(ino, patch);
-
-        let is_relocation = self.task.relocates();
-        mutant!(RelocatedReadBeforeSync => let is_relocation = false);
-        if is_relocation {
-            self.fs.changes.make_pending(ino);
-        }
         self.apply_invisible(Effect::Converts)?;
         self.cx.blocks.release(patch);
         Ok(())
     }
 
-    /// The blocks to replace together with these.
-    fn piece_around(&self, blocks: &Range<u64>) -> Range<u64> {
+    /// The blocks to replace together with these, in aligned pieces of this many.
+    fn piece_around(&self, blocks: &Range<u64>, piece: u64) -> Range<u64> {
         let volume = &self.cx.volume;
         if self.fs.relocations.is_short || volume.blocks_available < volume.blocks / 10 {
             return blocks.clone();
         }
-        blocks.start - blocks.start % PIECE_BLOCKS..blocks.end.next_multiple_of(PIECE_BLOCKS)
+        blocks.start - blocks.start % piece..blocks.end.next_multiple_of(piece)
     }
 
     /// Records that a refusal for lack of space is due to exposed blocks. The call then waits.

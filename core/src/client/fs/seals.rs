@@ -21,9 +21,8 @@
 //!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
 //! * Each change that clears a seal raises the version.
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
-//!   file that has got another's blocks or relocated ones, or has lost a
-//!   [checksum](super::checksums). No task writes to a pending file. Other clients and a reloaded
-//!   mount need no list: they begin after a commit.
+//!   file that has got another's blocks, or has lost a [checksum](super::checksums). No task writes
+//!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained) or has
 //!   [unstable](super::exposed) blocks. So no evicted client can change a sealed file.

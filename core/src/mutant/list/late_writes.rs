@@ -25,6 +25,8 @@ macro_rules! with_late_write_mutants {
             UnstableRead,
             /// It returns a relocated block before that is durable.
             RelocatedReadBeforeSync,
+            /// So is the copy of an exposed last block that an extension has made.
+            ZeroedTailReadBeforeSync,
             /// Other mounts keep their cached copies through a relocation.
             RelocationUnreported,
             /// A block is relocated from a single read.
@@ -33,6 +35,8 @@ macro_rules! with_late_write_mutants {
             RelocationUnlistsBadData,
             /// A doubt is settled although it has exposed blocks.
             SettledWhileExposed,
+            /// Settling relocates a file's doubts although their copies leave little space.
+            SettlingFillsVolume,
             /// Exposed blocks are cloned, moved or sealed.
             ExposedPassedOn,
             /// A snapshot has exposed blocks.

@@ -71,8 +71,9 @@ impl Inodes {
 fn explain(error: Error) -> String {
     match error {
         Error::NotSupported => "the volume lacks the feature; run outrider enable checksums".into(),
-        Error::Busy => "it waits for the fence of a host, or is in doubt and has the entry `more` \
-                        in outrider bad-data list; see outrider status"
+        Error::Busy => "it waits for the fence of a host or for space to copy what that host may \
+                        still write, or is in doubt and has the entry `more` in outrider bad-data \
+                        list; see outrider status"
             .into(),
         Error::Invalid => "only regular files and directories have checksums".into(),
         error => error.to_string(),

@@ -5,6 +5,7 @@
 //!
 //! * It has one internal request at a time, and no open file.
 //! * While it is paused or the file system is read-only, it cancels its request and starts none.
+//! * Its requests hold up the file's users. So beside other requests it works half of the time.
 //! * It takes no write lock on a file without gaps or doubts. After an error, a file keeps its
 //!   gaps.
 
@@ -19,7 +20,7 @@ use outrider_core::client::op::checksums::{
 };
 use outrider_core::client::op::{Caller, Op, OpBuffer, OpError, Request};
 use outrider_core::format::Ino;
-use outrider_hal::Clock;
+use outrider_hal::{Clock, Instant};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -72,10 +73,13 @@ impl Filler {
 
     /// Waits for a notice or for the next poll. Fails once it is closed.
     fn sleep(&self) -> Result<(), OpError> {
+        self.sleep_until(BootClock.now().plus(POLL_INTERVAL))
+    }
+
+    fn sleep_until(&self, end: Instant) -> Result<(), OpError> {
         if !self.is_closed.load(SeqCst) && self.inbox.may_sleep() {
-            let now = BootClock.now();
             // The caller checks again, whatever ended the wait.
-            let _ = wait(&self.inbox.waker, &[], now, Some(now.plus(POLL_INTERVAL)));
+            let _ = wait(&self.inbox.waker, &[], BootClock.now(), Some(end));
         }
         if self.is_closed.load(SeqCst) { Err(OpError::Interrupted) } else { Ok(()) }
     }
@@ -83,7 +87,7 @@ impl Filler {
     fn fill(&self, mount: &Dispatcher<impl ClientHandle>, ino: Ino) -> Result<(), OpError> {
         let mut op = ChecksumOp { ino, from: 0, end: u64::MAX, action: ChecksumAction::Show };
         while op.from < op.end {
-            let record = match self.call(mount, op) {
+            let record = match self.call_and_give_way(mount, op) {
                 // It was cancelled, and is repeated after the pause.
                 Err(_) if !self.may_work(mount) && self.sleep().is_ok() => continue,
                 result => result?,
@@ -97,6 +101,26 @@ impl Filler {
             }
         }
         Ok(())
+    }
+
+    /// Makes a call. If the mount has answered others meanwhile, it then pauses for as long.
+    fn call_and_give_way(
+        &self,
+        mount: &Dispatcher<impl ClientHandle>,
+        op: ChecksumOp,
+    ) -> Result<ChecksumRecord, OpError> {
+        let answered = || mount.client.peek(|client| client.counters().requests);
+        let (began, before) = (BootClock.now(), answered());
+        let record = self.call(mount, op)?;
+
+        if op.writes() && answered() > before + 1 {
+            let now = BootClock.now();
+            let end = now.plus(now.since(began).min(POLL_INTERVAL));
+            while BootClock.now() < end {
+                self.sleep_until(end)?;
+            }
+        }
+        Ok(record)
     }
 
     fn call(

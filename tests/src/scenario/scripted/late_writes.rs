@@ -29,7 +29,7 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::clones::CloneMode;
-use outrider_core::client::op::{FallocateMode, Op, OpError};
+use outrider_core::client::op::{FallocateMode, Op};
 
 /// What a survivor does with the block of the late write, or with its file.
 #[derive(Debug, Clone, Copy)]
@@ -201,8 +201,7 @@ impl Scene {
                 return Ok(false);
             }
             Use::Settle => {
-                let error = self.stage.result(OTHER, &checksum_op(ino, ADD))?.err();
-                self.stage.require("it is put off", error.is_none_or(|it| it == OpError::Busy))?;
+                call(&mut self.stage.world, OTHER, checksum_op(ino, ADD))?;
             }
             Use::Snapshot => {
                 snapshots::create(&mut self.stage, "s")?;

@@ -686,9 +686,8 @@ fn crash() -> Result<(), Violation> {
     let client = pair.stage.mount(WRITER).client().expect("it is mounted");
     pair.stage.world.crash(WRITER);
 
-    pair.stage.answers(OTHER, &checksum_op(ino, ADD), Err(OpError::Busy))?;
     let has_doubts = pair.has_doubts(OTHER)?;
-    pair.stage.require("an exposed file stays in doubt", has_doubts)?;
+    pair.stage.require("the file is in doubt", has_doubts)?;
 
     let due = |pair: &mut Pair| {
         let poll = |at: &mut Platform, now| at.mount.poll_unprotected(now);

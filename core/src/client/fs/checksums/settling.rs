@@ -7,7 +7,8 @@
 //! * A unit that matches keeps its checksum. So does one whose mismatch is not excused.
 //! * Any other unit gets the sum of two equal reads, which have followed a sync.
 //! * No byte is settled while an evicted client can change it. The doubt is all that tells an
-//!   [exposed](crate::client::fs::exposed) block from others.
+//!   [exposed](crate::client::fs::exposed) block from others. So unstable blocks are relocated
+//!   first, but only if the copies of all the file's doubts fit easily.
 //! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
 //!   those ranges, or a sound overwrite, so the operator has to decide.
 //! * The position is part of the mark, so a new doubt in a region that it has passed resets it.
@@ -20,10 +21,17 @@ use crate::client::op::OpError;
 use crate::client::op::checksums::{PIECE_BYTES, Settled};
 use crate::format::Ino;
 use crate::format::checksums::Unit;
+use crate::format::exposure::Risk;
 use crate::format::item::{Inode, Mapping};
 use crate::format::key::FileBlock;
+use crate::format::marks::Mark;
 use crate::mutant;
 use core::ops::Range;
+
+/// The bytes that are relocated before an operation begins to settle them, with one sync.
+const RELOCATED_AHEAD: u64 = (PIECES_MAX / ADDED_WEIGHT) as u64 * PIECE_BYTES;
+/// No program waits for those copies, so they leave one block in this many available.
+const AVAILABLE_SHARE: u64 = 4;
 
 impl Fs<'_> {
     /// What has been settled in a file since the last call, for a report.
@@ -48,18 +56,55 @@ impl Fs<'_> {
 impl OpAttempt<'_, '_, '_, '_> {
     /// Settles a bounded part of a file's doubts. Returns whether none is left.
     pub(super) fn settle(&mut self, ino: Ino, inode: &mut Inode) -> Result<bool, Stop> {
-        while let Some(doubt) = self.doubts(ino)?.and_then(|mark| mark.doubts().next()) {
+        while let Some(mark) = self.doubts(ino)? {
+            let doubt = mark.doubts().next().expect("it has doubts");
             let is_retained = self.is_retained(ino)?;
             mutant!(SettledWhileRetained => let is_retained = false);
             if is_retained {
                 return Err(OpError::Busy.into());
             }
-            if self.task.checksums.pieces >= PIECES_MAX {
+
+            let may_copy = self.has_space_to_copy(inode, &mark);
+            if self.task.checksums.pieces >= PIECES_MAX
+                || !self.await_stable_piece(ino, doubt.start, may_copy)?
+            {
                 return Ok(false);
             }
             self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
         }
         Ok(true)
+    }
+
+    /// Whether copies of all the doubts of a file would leave ample space.
+    fn has_space_to_copy(&self, inode: &Inode, mark: &Mark) -> bool {
+        mutant!(SettlingFillsVolume => return true);
+        let in_file = |doubt: Range<u64>| doubt.end.min(inode.size).saturating_sub(doubt.start);
+        let blocks = mark.doubts().map(in_file).sum::<u64>().div_ceil(BLOCK).min(inode.blocks());
+        let volume = &self.cx.volume;
+        volume.blocks_available >= blocks + volume.blocks / AVAILABLE_SHARE
+    }
+
+    /// Waits until no late write can change the piece from this offset on. Returns false if that
+    /// is left to the next operation.
+    fn await_stable_piece(&mut self, ino: Ino, at: u64, may_copy: bool) -> Result<bool, Stop> {
+        mutant!(SettledWhileExposed => return Ok(true));
+        let piece_start = at - at % PIECE_BYTES;
+
+        // The wait gives up the claim, and the task's sync would not cover the writes meanwhile.
+        let may_wait = self.task.sync.is_none();
+        if may_copy && may_wait {
+            match self.await_risk_below(Risk::Unstable, ino, &(at..piece_start + RELOCATED_AHEAD)) {
+                // The pieces before a block that cannot be copied are still settled.
+                Ok(()) | Err(Stop::Fail(OpError::Io)) => {}
+                Err(stop) => return Err(stop),
+            }
+        }
+
+        match self.is_unstable(ino, &(at..piece_start + PIECE_BYTES))? {
+            false => Ok(true),
+            true if may_copy && !may_wait => Ok(false),
+            true => Err(OpError::Busy.into()),
+        }
     }
 
     /// Settles the first bytes of a doubt, and returns the weight of that work.
@@ -87,13 +132,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             return self.settle_below(ino, first_data).map(|()| 1);
         }
 
-        let end = (doubt.start + 1).next_multiple_of(PIECE_BYTES);
-        let is_unstable = self.is_unstable(ino, &(doubt.start..end))?;
-        mutant!(SettledWhileExposed => let is_unstable = false);
-        if is_unstable {
-            return Err(OpError::Busy.into());
-        }
         let Some(unit) = unit else {
+            let end = (doubt.start + 1).next_multiple_of(PIECE_BYTES);
             self.fs.changes.clear();
             return self.settle_below(ino, end).map(|()| 1);
         };

@@ -134,7 +134,8 @@ impl<'m> Copier<'m> {
             true => BlockOp::Write(copy.to.start().plus(skip), block),
             false => BlockOp::Read(copy.from.plus(skip), block),
         };
-        (copy.next, self.in_flight) = (index + 1, self.in_flight + 1);
+        copy.next = index + 1;
+        self.in_flight += 1;
         Some(BlockRequest { tag: Tag(index as u64), op })
     }
 

@@ -18,7 +18,8 @@
 
 use super::copier::{Copied, Copier};
 use super::requests::{Requests, Wanted};
-use super::{PIECE_BLOCKS, Run};
+use super::unsynced::Unsynced;
+use super::{PIECE_BLOCKS, Run, SMALL_PIECE_BLOCKS};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::DataUse;
@@ -59,8 +60,14 @@ pub(in crate::client) struct Search {
 
 impl Search {
     pub(in crate::client) fn new(pass: &PassRecord) -> Search {
-        let (era, counts_only) = (Era(pass.era.get()), pass.counts_only == 1);
-        Search { inos: 1..pass.ino_end.get(), block: 0, era, counts_only, blocks: 0, found: None }
+        Search {
+            inos: 1..pass.ino_end.get(),
+            block: 0,
+            era: Era(pass.era.get()),
+            counts_only: pass.counts_only == 1,
+            blocks: 0,
+            found: None,
+        }
     }
 
     fn skip_to(&mut self, ino: u64) {
@@ -110,6 +117,7 @@ pub(in crate::client::fs) struct RelocationTask {
 pub(in crate::client) struct Relocations<'m> {
     pub(in crate::client) requests: Requests,
     pub(in crate::client) copier: Copier<'m>,
+    pub(super) unsynced: Unsynced,
     job: Option<Job>,
     /// `None` while the job's task runs.
     outcome: Option<Outcome>,
@@ -125,8 +133,15 @@ impl<'m> Relocations<'m> {
         arena: &mut Arena<'m>,
         blocks: u32,
     ) -> Result<Relocations<'m>, ArenaFull> {
-        let (requests, copier) = (Requests::default(), Copier::carve(arena, blocks)?);
-        Ok(Relocations { requests, copier, job: None, outcome: None, is_short: false, blocks: 0 })
+        Ok(Relocations {
+            requests: Requests::default(),
+            copier: Copier::carve(arena, blocks)?,
+            unsynced: Unsynced::default(),
+            job: None,
+            outcome: None,
+            is_short: false,
+            blocks: 0,
+        })
     }
 
     /// Sets the job, for which a task must then be run.
@@ -193,7 +208,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(Outcome::Later);
         }
 
-        let piece = self.piece_around(blocks);
+        let is_small = blocks.end - blocks.start < SMALL_PIECE_BLOCKS;
+        let piece =
+            self.piece_around(blocks, if is_small { SMALL_PIECE_BLOCKS } else { PIECE_BLOCKS });
         self.finish_copy(ino)?;
         while let left = self.task.relocation().blocks.get_or_insert(piece.clone()).clone()
             && let Some(exposure) = self.exposure(ino)?
@@ -235,7 +252,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
 
         if run.risk == Risk::Unstable {
-            self.await_bad_data_list()?;
+            self.await_list_for_relocation()?;
         }
         self.await_admission(Effect::Converts)?;
         self.redirect((ino, &run.extent), start * BLOCK..end * BLOCK, DataUse::Growth)?;
@@ -274,9 +291,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (old, _) = self.run_at(ino, blocks.start, 1)?;
         let from = old.and_then(|old| old.blkno()).expect("the task has kept its lock");
         let first_doubt = self.doubts(ino)?.and_then(|mark| mark.doubts().next());
+        self.reserve_unsynced()?;
         self.apply_replacement(ino, &patch)?;
 
         // From here on, nothing stops.
+        self.note_unsynced(ino, blocks);
         self.fs.redirects.finish(self.cx.op, self.cx.blocks);
         self.fs.relocations.blocks += to.len();
         self.relist_bad_data((ino, FileBlock(blocks.start)), from, to);
@@ -287,7 +306,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.unchanged.begin_write(self.task, ino);
         }
 
-        // Settling goes in order, and has stopped in this piece.
+        // Settling goes in order, and may have stopped in this piece for lack of space.
         let piece = |block: u64| block / PIECE_BLOCKS;
         if first_doubt.is_some_and(|doubt| piece(doubt.start / BLOCK) >= piece(blocks.start)) {
             self.fs.fill_in_soon(ino);

@@ -5,8 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * A task reads a relocated block only when the relocation is durable. After a crash the file
-//!   would have the old block again, and a late write could change that.
+//! * A task reads a relocated block only when the relocation is [durable](super::unsynced).
 //! * A verdict counts only for the tasks that were waiting before it.
 
 use super::PIECE_BLOCKS;
@@ -125,9 +124,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         ino: Ino,
         bytes: &Range<u64>,
     ) -> Result<(), Stop> {
-        let Some(exposure) = self.exposure(ino)? else { return Ok(()) };
+        let exposure = self.exposure(ino)?;
         let mut blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
-        while let Some(run) = self.first_run((ino, &exposure), blocks.clone(), Risk::Unstable)? {
+        while let Some(exposure) = &exposure
+            && let Some(run) = self.first_run((ino, exposure), blocks.clone(), Risk::Unstable)?
+        {
             if self.cx.now < self.fs.relocations.requests.in_place_until {
                 self.fs.retained.note_pages_in_place();
                 return Ok(());
@@ -135,7 +136,14 @@ impl OpAttempt<'_, '_, '_, '_> {
             let era = exposure.evictions.newest;
             blocks.start = self.await_relocation(ino, run.blocks.start..blocks.end, era)?;
         }
-        self.await_not_pending(ino)
+
+        // An extension can copy the last block without a relocation.
+        let may_have_copy = exposure.is_some();
+        mutant!(ZeroedTailReadBeforeSync => let may_have_copy = false);
+        if may_have_copy {
+            self.await_not_pending(ino)?;
+        }
+        self.await_synced_relocations(ino, bytes)
     }
 
     /// The same for the blocks that a change of these bytes keeps a part of.

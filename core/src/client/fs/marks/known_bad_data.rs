@@ -11,6 +11,8 @@
 //!
 //! * An excuse rests only on a reading that has begun after its task first asked for one, and after
 //!   the leader has taken this mount's last report.
+//! * A relocation rests on a reading that has begun after the last eviction, and after that report.
+//!   No mount finds corruption in a doubt later, so it need not be the task's own.
 //! * If the list cannot be read, the task fails. It neither excuses nor reports the mismatch.
 //! * The mount forgets an entry only through a reading that has all of its reports.
 
@@ -21,6 +23,7 @@ use crate::format::bad_data::{BadRange, BadRanges, Fault};
 use crate::format::extent::Extent;
 use crate::format::item::Inode;
 use crate::format::key::FileBlock;
+use crate::format::snapshots::Era;
 use crate::format::{BlockNo, Ino};
 use crate::mutant;
 use core::ops::Range;
@@ -39,6 +42,8 @@ pub(in crate::client) struct KnownBadData {
     first_complete: u64,
     /// The first reading that is recent enough for an overwrite.
     first_recent: u64,
+    /// The newest eviction that a relocation has met, and the first reading after it.
+    after_eviction: (Era, u64),
 }
 
 impl KnownBadData {
@@ -151,6 +156,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             moved.insert(BadRange { ino, first: start, blkno, blocks, ..entry });
         }
         moved.all().iter().for_each(|entry| self.fs.bad_data.insert(*entry));
+    }
+
+    /// Waits for a reading that has the entries of all blocks that are unstable now.
+    pub(in crate::client::fs) fn await_list_for_relocation(&mut self) -> Result<(), Stop> {
+        let era = self.fs.newest_eviction();
+        let known = &mut self.fs.known_bad_data;
+        let (met, first) = known.after_eviction;
+
+        // After a failure, each task tries one reading of its own.
+        let is_first_call = self.task.bad_data_reading.is_none();
+        if met != era || known.has_failed && is_first_call && first <= known.ended {
+            known.after_eviction = (era, known.begun + 1);
+        }
+        self.task.bad_data_reading = Some(known.after_eviction.1);
+        self.await_bad_data_list()
     }
 
     /// Waits for a reading of the list that is new enough for the task.

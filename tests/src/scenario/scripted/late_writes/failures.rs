@@ -2,18 +2,19 @@
 
 use super::super::Script;
 use super::super::bad_data::admin_state;
-use super::super::calls::{begin_with, call, outcome};
+use super::super::calls::{File, begin_with, call, outcome};
 use super::super::checksums::pair::{ADD, checksum_op};
 use super::super::journals::stage::{OTHER, WRITER};
 use super::super::offline::agent::{BLOCK, blocks, read_op, write_op};
-use super::scene::{Death, Scene, THIRD, plan};
+use super::super::offline::resize;
+use super::scene::{Death, SIZE, Scene, THIRD, plan};
 use crate::check::Violation;
 use crate::scenario::configurer::Wanted;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::checksums::ChecksumAction::Show;
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, ChecksumRecord};
-use outrider_core::client::op::{OpError, WriteAt};
+use outrider_core::client::op::{Op, OpError, WriteAt};
 use outrider_core::format::features::INCOMPAT_OVERWRITE_CHECKSUMS;
 use outrider_core::format::wire::message::Reason;
 use std::rc::Rc;
@@ -32,6 +33,56 @@ fn reader_dies() -> Result<(), Violation> {
     scene.stage.world.disk_mut().land_unbounded_writes();
     scene.move_to(THIRD)?;
     scene.land_and_finish()
+}
+
+/// Beside a mapping, an extension copies the last block without a relocation. The survivor dies as
+/// soon as it has read that copy.
+pub const EXTENDER_DIES: Script =
+    Script { name: "a mount extends an exposed file, and dies too", run: extender_dies };
+
+fn extender_dies() -> Result<(), Violation> {
+    let mut scene = Scene::new(plan())?;
+    scene.write_synced(0, SIZE)?;
+    scene.die(Death::Overwrite)?;
+    scene.move_to(OTHER)?;
+
+    // This takes the locks of the indices. After a wait for those, the extension would sync.
+    scene.write_synced(0, BLOCK)?;
+    scene.write(0, BLOCK)?;
+
+    let File { ino, handle, .. } = scene.file;
+    let world = &mut scene.stage.world;
+    call(world, OTHER, Op::ReadPages { ino, handle, at: 0, len: BLOCK as u32, stores: true })?;
+    call(world, OTHER, resize(ino, SIZE + 1))?;
+    call(world, OTHER, read_op(scene.file, blocks(SIZE / BLOCK, 1)))?;
+    let copy = scene.blkno(SIZE)?;
+    scene.crash(OTHER);
+
+    scene.move_to(THIRD)?;
+    let is_kept = scene.blkno(SIZE)? == copy;
+    scene.stage.require("the file keeps the block that was read", is_kept)
+}
+
+/// Settling goes up to a block that cannot be copied, and is then put off.
+pub const UNSETTLED_REST: Script =
+    Script { name: "settling meets an unreadable block", run: unsettled_rest };
+
+fn unsettled_rest() -> Result<(), Violation> {
+    const MIB: u64 = 1 << 20;
+    let mut scene = Scene::new(plan())?;
+    [0, MIB, 0, MIB].into_iter().try_for_each(|at| scene.write_synced(at, MIB))?;
+    scene.die(Death::Overwrite)?;
+    scene.move_to(OTHER)?;
+    let blkno = scene.blkno(MIB + BLOCK)?;
+    scene.stage.world.disk_mut().make_unreadable(blkno, true);
+
+    let add = checksum_op(scene.file.ino, ADD);
+    let mut steps = 0;
+    while steps < 100 && scene.stage.result(OTHER, &add)?.is_ok() {
+        steps += 1;
+    }
+    scene.stage.require("the first MiB is settled", steps > 0)?;
+    scene.stage.answers(OTHER, &add, Err(OpError::Busy))
 }
 
 /// The device returns a wrong bit once, which no checksum can tell in a doubt.
@@ -77,7 +128,7 @@ fn listed() -> Result<(), Violation> {
     scene.die(Death::Overwrite)?;
 
     scene.move_to(OTHER)?;
-    call(&mut scene.stage.world, OTHER, read_op(scene.file, blocks(1, 1)))?;
+    call(&mut scene.stage.world, OTHER, read_op(scene.file, blocks(16, 1)))?;
     let has_moved = scene.blkno(17 * BLOCK)? != blkno;
     scene.stage.require("the block is relocated", has_moved)?;
 
