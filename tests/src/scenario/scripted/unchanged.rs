@@ -97,19 +97,26 @@ pub const HOST_DIES: Script =
 
 fn host_dies() -> Result<(), Violation> {
     for with_leader in [false, true] {
-        let mut stage = Cluster::new(&[])?;
-        let [file, cached] = cached_file(&mut stage, "file")?;
-        let version = stage.stat(OTHER, file.ino)?.data_version;
-        overwrite_and_die(&mut stage, file, 20)?;
-        if with_leader {
-            stage.world.crash(stage.leader());
+        // With marks, the reader's own relocation drops its copies too.
+        for stage in [Cluster::new(&[])?, pair(15).without_marks().clients_max(8).start()?] {
+            read_after_death(stage, with_leader)?;
         }
-        read(&mut stage, cached)?;
-        let is_same = stage.stat(OTHER, file.ino)?.data_version == version;
-        stage.require("the new version is lost", is_same)?;
-        stage.holds(cached, &content(20))?;
     }
     Ok(())
+}
+
+fn read_after_death(mut stage: Cluster, with_leader: bool) -> Result<(), Violation> {
+    let [file, cached] = cached_file(&mut stage, "file")?;
+    let version = stage.stat(OTHER, file.ino)?.data_version;
+    overwrite_and_die(&mut stage, file, 20)?;
+    if with_leader {
+        stage.world.crash(stage.leader());
+    }
+
+    read(&mut stage, cached)?;
+    let is_same = stage.stat(OTHER, file.ino)?.data_version == version;
+    stage.require("the new version is lost", is_same)?;
+    stage.holds(cached, &content(20))
 }
 
 fn overwrite_and_die(stage: &mut Cluster, file: File, first: u8) -> Result<(), Violation> {
