@@ -86,6 +86,7 @@ mod tags;
 mod task;
 mod unchanged;
 mod unsharing;
+mod unsynced;
 mod versions;
 mod withheld;
 mod xattrs;

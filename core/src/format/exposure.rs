@@ -187,28 +187,31 @@ impl Exposure {
     #[must_use]
     pub fn same_doubt(&self, block: u64, most: u64) -> u64 {
         let Some(mark) = &self.mark else { return most };
-        let settled = mark.settled / BLOCK;
-        if block < settled {
-            return most.min(settled - block);
+        let settled = mark.settled_part();
+        if settled.contains(&(block * BLOCK)) {
+            return most.min(settled.end / BLOCK - block);
         }
 
         let shift = u32::from(mark.shift) - BLOCK.ilog2();
         let first = block >> shift;
-        let is_doubted = mark.doubted.contains(first);
         let last = (block.saturating_add(most) >> shift).min(REGIONS);
-        let other = (first..=last).find(|number| mark.doubted.contains(*number) != is_doubted);
+        let is_doubted = mark.doubted.contains(first);
+        let begins_in_doubt = |number: u64| {
+            mark.doubted.contains(number) && !settled.contains(&(number << mark.shift))
+        };
+        let differs = |number: &u64| match is_doubted {
+            true => !begins_in_doubt(*number),
+            false => mark.doubted.contains(*number),
+        };
+        let other = (first + 1..=last).find(differs);
         other.map_or(most, |number| most.min((number << shift) - block))
     }
 
     /// The first block from this one on that is exposed if it is written, old and unshared.
     #[must_use]
     pub fn next_candidate(&self, block: u64) -> Option<u64> {
-        let doubt = self.mark.and_then(|mark| {
-            let shift = u32::from(mark.shift) - BLOCK.ilog2();
-            let from = block.max(mark.settled / BLOCK);
-            let number = (from >> shift..REGIONS).find(|number| mark.doubted.contains(*number))?;
-            Some(from.max(number << shift))
-        });
+        let doubt = self.mark.and_then(|mark| mark.doubts_from(block * BLOCK).next());
+        let doubt = doubt.map(|doubt| block.max(doubt.start / BLOCK));
         doubt.into_iter().chain(self.partial_block().filter(|last| *last >= block)).min()
     }
 

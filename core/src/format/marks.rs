@@ -42,7 +42,7 @@ record! {
         reserved: [u8; 2],
         /// The lowest horizon under which a marked region was overwritten.
         horizon: U32,
-        /// The offset below which the doubted regions are settled; a multiple of 64 KiB.
+        /// The offset up to which its own region is settled; a multiple of 64 KiB.
         settled: U64,
     }
 
@@ -146,7 +146,7 @@ pub struct Mark {
     pub horizon: Era,
     /// Blocks have been cloned while they were in doubt.
     pub has_clones: bool,
-    /// The offset below which the doubted regions are settled.
+    /// The position of settling. The region in which it lies is settled up to there.
     pub settled: u64,
     /// The regions that the last holder of the write lock has marked. For anyone else they are
     /// [doubts](Self::abandoned).
@@ -244,8 +244,14 @@ impl Mark {
     /// The same with regions of twice the size.
     #[must_use]
     pub fn doubled(self) -> Mark {
+        // The position must not come to cover a doubt in the first half of its new region.
+        let number = self.settled >> self.shift;
+        let follows_doubt = number % 2 == 1 && self.doubted.contains(number - 1);
+        mutant!(GrowthSettlesDoubt => let follows_doubt = false);
+
         Mark {
             shift: self.shift + 1,
+            settled: if follows_doubt { 0 } else { self.settled },
             written: self.written.doubled_if_either(),
             doubted: self.doubted.doubled_if_either(),
             ..self
@@ -269,19 +275,40 @@ impl Mark {
         Mark { written: Regions::EMPTY, ..self.with_doubts(self.written) }
     }
 
-    /// The same after the doubts below this offset have been settled.
+    /// The same after these bytes have been settled, which begin where a doubt does. If they are
+    /// in another region than the position, the settled part of that is in doubt again.
     #[must_use]
-    pub fn settled_below(self, end: u64) -> Mark {
-        let doubted = self.doubted & Regions::of(end >> self.shift..REGIONS);
+    pub fn with_settled(self, bytes: &Range<u64>) -> Mark {
+        let first_doubt = self.doubts_from(bytes.start).next();
+        assert!(first_doubt.is_some_and(|it| it.start == bytes.start), "no doubt is skipped");
+
+        let before = Regions::of(0..bytes.start >> self.shift);
+        let after = Regions::of(bytes.end >> self.shift..REGIONS);
+        let doubted = self.doubted & (before | after);
+
+        let end = bytes.end.min(REGIONS << self.shift);
         let settled = if doubted.is_empty() { 0 } else { end - end % Unit::Large.bytes() };
         Mark { doubted, settled, has_clones: self.has_clones && !doubted.is_empty(), ..self }
     }
 
     /// The bytes of each doubted region that are not settled, in ascending order.
     pub fn doubts(self) -> impl Iterator<Item = Range<u64>> {
-        let unsettled =
-            move |number: u64| (number << self.shift).max(self.settled)..(number + 1) << self.shift;
-        self.doubted.numbers().map(unsettled).filter(|bytes| !bytes.is_empty())
+        self.doubts_from(0)
+    }
+
+    /// The same from the region with this offset on.
+    pub fn doubts_from(self, at: u64) -> impl Iterator<Item = Range<u64>> {
+        let numbers = (at >> self.shift..REGIONS).filter(move |it| self.doubted.contains(*it));
+        numbers.map(move |number| {
+            let region = number << self.shift..(number + 1) << self.shift;
+            if region.contains(&self.settled) { self.settled..region.end } else { region }
+        })
+    }
+
+    /// The bytes that are settled in the region of the position.
+    #[must_use]
+    pub fn settled_part(&self) -> Range<u64> {
+        self.settled >> self.shift << self.shift..self.settled
     }
 
     /// Whether a mismatch proves nothing about the block at this offset, which lies in this extent.
@@ -291,7 +318,8 @@ impl Mark {
         mutant!(ClonedExtentExcused => let was_shared = false);
         let may_be_overwritten = extent.birth >= self.horizon && !was_shared;
         mutant!(OldExtentExcused => let may_be_overwritten = true);
-        may_be_overwritten && at >= self.settled && self.doubted.contains(at >> self.shift)
+        let is_settled = self.settled_part().contains(&at);
+        may_be_overwritten && !is_settled && self.doubted.contains(at >> self.shift)
     }
 }
 
@@ -299,6 +327,7 @@ impl Mark {
 mod tests {
     use super::{Corruption, Era, Mark, REGIONS, Regions, Written};
     use crate::format::BlockNo;
+    use crate::mutant::{Mutant, activate};
     use proptest::prelude::*;
 
     const REGION: u64 = 1 << 20;
@@ -314,7 +343,8 @@ mod tests {
             prop_assert!(written.numbers().eq(first..REGIONS.min(first + len)));
 
             let doubts = Mark { written, ..Mark::new(20, Era(3)) }.abandoned();
-            let mark = Mark { written, ..doubts.settled_below(settled * REGION) };
+            let settled = first * REGION..(first + settled) * REGION;
+            let mark = Mark { written, ..doubts.with_settled(&settled) };
             prop_assert_eq!(Mark::parse(&mark.emit()), Ok(mark));
         }
 
@@ -333,14 +363,41 @@ mod tests {
     #[test]
     fn only_a_new_block_in_an_unsettled_doubt_is_excused() {
         let mark = Mark::new(20, Era(5)).with_doubts(Regions::of(2..4));
-        let mark = mark.settled_below(2 * REGION + REGION / 2);
+        let mark = mark.with_settled(&(2 * REGION..5 * REGION / 2));
         assert!(mark.doubts().eq([5 * REGION / 2..3 * REGION, 3 * REGION..4 * REGION]));
 
         assert!(mark.excuses(3 * REGION, born(5)));
         assert!(!mark.excuses(3 * REGION, born(4)));
         assert!(!mark.excuses(2 * REGION, born(5)));
         assert!(mark.with_doubts(Regions::of(2..3)).excuses(2 * REGION, born(5)));
-        assert!(mark.settled_below(4 * REGION).is_empty());
+        assert!(mark.with_settled(&(5 * REGION / 2..4 * REGION)).is_empty());
+    }
+
+    /// Three doubted regions, of which half of the second is settled.
+    fn half_settled() -> Mark {
+        let mark = Mark::new(20, Era(0)).with_doubts(Regions::of(2..5));
+        mark.with_settled(&(3 * REGION..7 * REGION / 2))
+    }
+
+    #[test]
+    fn settling_of_a_later_region_leaves_an_earlier_one_in_doubt() {
+        let mark = half_settled();
+        assert!(mark.excuses(2 * REGION, born(0)));
+        assert!(!mark.excuses(3 * REGION, born(0)));
+
+        let mut left = mark.with_settled(&(7 * REGION / 2..u64::MAX)).doubts();
+        assert_eq!(left.next(), Some(2 * REGION..3 * REGION));
+        assert_eq!(left.next(), None);
+    }
+
+    #[test]
+    fn growth_that_settles_a_doubt_caught() {
+        let keeps_doubt = || half_settled().doubled().excuses(2 * REGION, born(0));
+        assert!(keeps_doubt());
+        activate(Some(Mutant::GrowthSettlesDoubt));
+        let is_kept = keeps_doubt();
+        activate(None);
+        assert!(!is_kept);
     }
 
     #[test]

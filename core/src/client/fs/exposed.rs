@@ -20,7 +20,7 @@
 pub(in crate::client) mod copier;
 pub(in crate::client) mod relocation;
 pub(in crate::client) mod requests;
-mod unsynced;
+mod unsynced_relocations;
 
 use super::data::BLOCK;
 use super::map::{Change, Eras, Patch};
@@ -302,6 +302,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             blocks.start = run.blocks.end;
         }
         Ok(None)
+    }
+
+    /// The end of the first run among these bytes of a file, unless a late write can change that.
+    pub(super) fn stable_run_end(
+        &mut self,
+        ino: Ino,
+        bytes: &Range<u64>,
+    ) -> Result<Option<u64>, Stop> {
+        let Some(exposure) = self.exposure(ino)? else { return Ok(Some(bytes.end)) };
+        let blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
+        Ok(match self.next_run((ino, &exposure), &blocks)? {
+            None => Some(bytes.end),
+            Some(run) if run.risk == Risk::Unstable => None,
+            Some(run) => Some(bytes.end.min(run.blocks.end * BLOCK)),
+        })
     }
 
     /// Whether a late write can still change any of these few bytes of a file.

@@ -21,41 +21,22 @@
 //!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
 //! * Each change that clears a seal raises the version.
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
-//!   file that has got another's blocks, or has lost a [checksum](super::checksums). No task writes
-//!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
+//!   file that has got another's blocks, has lost a [checksum](super::checksums), or has had its
+//!   [exposed](super::exposed) last block copied. No task writes to a pending file.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained) or has
 //!   [unstable](super::exposed) blocks. So no evicted client can change a sealed file.
 
-use super::{OpAttempt, Stop, Wait};
+use super::unsynced::{ALL_BLOCKS, Change, SYNC, Unsynced};
+use super::{OpAttempt, Stop};
 use crate::client::op::Reply;
 use crate::format::Ino;
 use crate::format::exposure::Risk;
 use crate::format::item::Inode;
 use crate::mutant;
-use heapless::Vec;
 
-/// Pending files at one time. A further one waits for the sync of the others.
-const PENDING_MAX: usize = 256;
-
-#[derive(Debug, Clone, Copy)]
-struct PendingFile {
-    ino: Ino,
-    /// The edit count that must become durable.
-    edits: u64,
-}
-
-/// The pending files, in the order of their `edits`.
-#[derive(Debug, Default)]
-pub(super) struct Pending(Vec<PendingFile, PENDING_MAX>);
-
-impl Pending {
-    pub(super) fn forget(&mut self, ino: Ino) {
-        self.0.retain(|file| file.ino != ino);
-    }
-}
-
-const SYNC: Wait = Wait::Synced { data_only: false };
+/// The pending files.
+pub(super) type Pending = Unsynced<256>;
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// Seals a file, and answers with its version when that is durable.
@@ -95,7 +76,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.touch(&mut new);
             self.put_seal(ino, &inode, new, true)?;
             mutant!(UnsealAwaitedOnce => {
-                self.fs.pending.0.clear();
+                self.fs.pending = Pending::default();
                 return Err(SYNC.into());
             });
         }
@@ -127,44 +108,25 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Whether writes to the file still wait for a change to become durable.
     pub(super) fn is_pending(&mut self, ino: Ino) -> bool {
-        self.forget_synced();
-        self.fs.pending.0.iter().any(|file| file.ino == ino)
+        self.pending().has(ino, &ALL_BLOCKS)
     }
 
     /// Waits until this many more files can be pending.
     pub(super) fn reserve_pending(&mut self, files: usize) -> Result<(), Stop> {
-        self.forget_synced();
-        if self.fs.pending.0.len() + files > PENDING_MAX { Err(SYNC.into()) } else { Ok(()) }
+        self.pending().await_room(files)
     }
 
     /// Makes a file pending until all changes so far are durable.
     pub(super) fn note_pending(&mut self, ino: Ino) {
-        let pending = &mut self.fs.pending;
-        let file = PendingFile { ino, edits: self.cx.items.edits() };
-
-        // It moves to the end, so that the list stays in the order of `edits`.
-        pending.forget(ino);
-        pending.0.push(file).expect("room was reserved in this attempt");
+        self.fs.pending.forget(ino);
+        self.fs.pending.push(Change { ino, blocks: ALL_BLOCKS, edits: self.cx.items.edits() });
     }
 
-    fn forget_synced(&mut self) {
-        if self.fs.pending.0.first().is_some_and(|oldest| oldest.edits <= self.edits_synced()) {
+    fn pending(&mut self) -> &Pending {
+        if !self.fs.pending.is_empty() {
             let synced = self.edits_synced();
-            self.fs.pending.0.retain(|file| file.edits > synced);
+            self.fs.pending.forget_synced(synced);
         }
-    }
-
-    /// Waits until the changes that preceded the task's first call of this are durable.
-    pub(super) fn await_sync(&mut self) -> Result<(), Stop> {
-        let edits = *self.task.sync.get_or_insert(self.cx.items.edits());
-        if self.edits_synced() < edits { Err(SYNC.into()) } else { Ok(()) }
-    }
-
-    /// The item cache's count of edits, up to which all are durable.
-    pub(super) fn edits_synced(&self) -> u64 {
-        match self.cx.items.usage().dirty_items {
-            0 => self.cx.items.edits(),
-            _ => self.cx.synced.all,
-        }
+        &self.fs.pending
     }
 }

@@ -49,11 +49,11 @@ proptest! {
 
     #[test]
     fn runs_and_candidates_agree_with_single_blocks(
-        regions in vec(0u64..12, 0..6), settled in 0u64..6, size in 0u64..14 * LARGE,
+        regions in vec(0u64..6, 0..6), settled in 0u64..12, size in 0u64..14 * LARGE,
         block in 0u64..230, most in 1u64..230,
     ) {
         let doubted = regions.iter().fold(Regions::EMPTY, |all, at| all | Regions::of(*at..at + 1));
-        let mark = Mark { doubted, settled: settled * LARGE, ..Mark::new(16, Era(0)) };
+        let mark = Mark { doubted, settled: settled * LARGE, ..Mark::new(17, Era(0)) };
         let evictions = Evictions::one(Era(1));
         let exposure = Exposure { evictions, horizon: Era(0), size, mark: Some(mark) };
         let data = Written::exclusive(BlockNo(1000));

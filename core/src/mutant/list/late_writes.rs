@@ -25,7 +25,7 @@ macro_rules! with_late_write_mutants {
             UnstableRead,
             /// It returns a relocated block before that is durable.
             RelocatedReadBeforeSync,
-            /// So is the copy of an exposed last block that an extension has made.
+            /// It returns an extension's copy of an exposed last block before that is durable.
             ZeroedTailReadBeforeSync,
             /// Other mounts keep their cached copies through a relocation.
             RelocationUnreported,
@@ -37,6 +37,8 @@ macro_rules! with_late_write_mutants {
             SettledWhileExposed,
             /// Settling relocates a file's doubts although their copies leave little space.
             SettlingFillsVolume,
+            /// An unstable block that it may not copy keeps all later regions in doubt.
+            SettledInOrder,
             /// Exposed blocks are cloned, moved or sealed.
             ExposedPassedOn,
             /// A snapshot has exposed blocks.

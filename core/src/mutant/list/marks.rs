@@ -82,6 +82,8 @@ macro_rules! with_mark_mutants {
             ExposedLossCommitted,
             /// A new doubt does not reset the position of settling.
             SettlingPassesNewDoubt,
+            /// When the regions double, that position comes to cover an earlier doubt.
+            GrowthSettlesDoubt,
             /// A file is settled while an evicted client may still write it.
             SettledWhileRetained,
         }

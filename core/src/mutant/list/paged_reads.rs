@@ -75,10 +75,10 @@ macro_rules! with_paged_read_mutants {
             OpenTrustsKernel,
             /// A lock leaves without a record of the names that a starved thread may yet cache.
             LateNameForgotten,
-            /// A listing waits for the drop of such a name, which waits for the listing.
-            ListingAwaitsNameDrop,
             /// Nor are the attributes in its reply invalidated.
             LateAttributesKept,
+            /// A listing waits for the drop of such a name, which waits for the listing.
+            ListingAwaitsNameDrop,
             /// Page reads wait behind a write, although their pages cannot become dirty.
             WaitingWriteBlocksReads,
         }

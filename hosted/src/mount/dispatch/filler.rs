@@ -110,10 +110,11 @@ impl Filler {
         op: ChecksumOp,
     ) -> Result<ChecksumRecord, OpError> {
         let answered = || mount.client.peek(|client| client.counters().requests);
-        let (began, before) = (BootClock.now(), answered());
+        let answered_before = answered();
+        let began = BootClock.now();
         let record = self.call(mount, op)?;
 
-        if op.writes() && answered() > before + 1 {
+        if op.writes() && answered() > answered_before + 1 {
             let now = BootClock.now();
             let end = now.plus(now.since(began).min(POLL_INTERVAL));
             while BootClock.now() < end {

@@ -11,6 +11,7 @@
 pub mod copies;
 pub mod failures;
 mod scene;
+pub mod settling;
 
 use self::scene::{Death, Scene, THIRD, plan};
 use super::Script;
@@ -108,6 +109,34 @@ pub const AFTER_TRUNCATION: Script =
 /// It is the first write to a preallocated block.
 pub const RESERVATION: Script =
     Script { name: "a late write fills a reservation", run: || meets_each_use(Death::Reservation) };
+
+/// Without marks, a file is used in place after the I/O lifetime. The checker finds each harm that
+/// a later write can then do.
+pub const WITHOUT_MARKS: Script =
+    Script { name: "a late write outlasts its lifetime without marks", run: without_marks };
+
+fn without_marks() -> Result<(), Violation> {
+    for (usage, harm) in [
+        (Use::Read, "may change"),
+        (Use::WriteBlock, "may write until its fence"),
+        (Use::Delete, "is free"),
+    ] {
+        let plan = plan().without_marks().each_server(|it| it.timing.is_io_bounded = true);
+        let mut scene = Scene::after(plan, Death::Overwrite)?;
+        scene.stage.wait(SECOND * 30)?;
+
+        let mut run = || {
+            if scene.apply(usage)? {
+                scene.compare(scene.file)?;
+            }
+            scene.stage.wait(SECOND * 30)
+        };
+        let found = run().err();
+        let is_found = found.as_ref().is_some_and(|it| it.what.contains(harm));
+        scene.stage.require(&format!("{usage:?} does harm: {found:?}"), is_found)?;
+    }
+    Ok(())
+}
 
 fn meets_each_use(death: Death) -> Result<(), Violation> {
     for interlude in INTERLUDES {

@@ -28,7 +28,7 @@ use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::Key;
-use outrider_core::format::marks::REGIONS;
+use outrider_core::format::marks::{REGIONS, SHIFT_DEFAULT};
 use outrider_core::format::wire::message::FreezeResult;
 use zerocopy::FromBytes;
 
@@ -661,13 +661,15 @@ fn lost_write() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A write fails in a region that settling has passed.
+/// A write fails in the part of a region that settling has passed.
 pub const SETTLING: Script = Script { name: "a doubt arises behind settling", run: settling };
 
 fn settling() -> Result<(), Violation> {
-    let mut pair = files(plan(), Unit::Small, 12 * LARGE)?;
-    (0..12).try_for_each(|region| pair.run(&[Write(region * LARGE, LARGE)]))?;
-    pair.fail_overwrite(11 * LARGE, BLOCK)?;
+    const MIB: u64 = 1 << 20;
+    let plan = plan().each_mount(|it| it.region_shift = Some(SHIFT_DEFAULT));
+    let mut pair = files(plan, Unit::Small, 9 * MIB)?;
+    pair.run(&[Write(0, LARGE)])?;
+    pair.fail_overwrite(9 * MIB - BLOCK, BLOCK)?;
     let is_begun = pair.report(ADD)?.flags & CHECKSUMS_DOUBTED != 0;
     pair.stage.require("one operation settles only a part", is_begun)?;
 

@@ -163,6 +163,8 @@ pub struct MountProgram {
     pub rejoins: Option<(RejoinPolicy, usize)>,
     /// How long after a crash its writes can land.
     pub io_lifetime: Duration,
+    /// The logarithm of the size of the regions that it marks, if they are not the smallest.
+    pub region_shift: Option<u8>,
 }
 
 impl MountProgram {
@@ -183,6 +185,7 @@ impl MountProgram {
             timing: platform::TIMING,
             rejoins: None,
             io_lifetime: TIMING.io_lifetime,
+            region_shift: None,
             evicts_at_random,
             retries_writes: true,
             encrypts: true,
@@ -241,6 +244,9 @@ impl Program for MountProgram {
         config.sync_policy = self.sync_policy;
         config.shown_snapshots = self.shown_snapshots;
         config.encrypts = self.encrypts;
+        if self.region_shift.is_some() {
+            config.checksum_policy.region_shift = self.region_shift;
+        }
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();
             let host = QuorumHost(if self.is_copy { [1; 16] } else { own });

@@ -9,9 +9,11 @@
 //! * No byte is settled while an evicted client can change it. The doubt is all that tells an
 //!   [exposed](crate::client::fs::exposed) block from others. So unstable blocks are relocated
 //!   first, but only if the copies of all the file's doubts fit easily.
+//! * Where such a block stays, settling goes on with a region that has none. It leaves a region
+//!   unfinished only for one that it can finish, so it comes to an end.
 //! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
 //!   those ranges, or a sound overwrite, so the operator has to decide.
-//! * The position is part of the mark, so a new doubt in a region that it has passed resets it.
+//! * The position within a region is part of the mark, so a new doubt resets it.
 
 use super::commands::{ADDED_WEIGHT, PIECES_MAX};
 use super::pieces::{CorruptUnits, Piece};
@@ -32,6 +34,25 @@ use core::ops::Range;
 const RELOCATED_AHEAD: u64 = (PIECES_MAX / ADDED_WEIGHT) as u64 * PIECE_BYTES;
 /// No program waits for those copies, so they leave one block in this many available.
 const AVAILABLE_SHARE: u64 = 4;
+
+/// The state of a task that has met an unstable block.
+#[derive(Debug, Default)]
+pub(super) struct Detour {
+    /// The search for a stable doubt has passed the bytes below this offset. If it lies in a
+    /// doubt, that is stable up to there.
+    searched: u64,
+    /// The start of the doubt that it has found, until the mark's position is there.
+    found: Option<u64>,
+}
+
+/// Whether a late write can change the first piece of a doubt.
+#[derive(Debug, Clone, Copy)]
+enum Stability {
+    Stable,
+    /// It can, until the next operation has the piece relocated.
+    Deferred,
+    Unstable,
+}
 
 impl Fs<'_> {
     /// What has been settled in a file since the last call, for a report.
@@ -54,25 +75,62 @@ impl Fs<'_> {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// Settles a bounded part of a file's doubts. Returns whether none is left.
+    /// Settles a bounded number of pieces of a file's doubts. Returns whether none is left.
     pub(super) fn settle(&mut self, ino: Ino, inode: &mut Inode) -> Result<bool, Stop> {
         while let Some(mark) = self.doubts(ino)? {
-            let doubt = mark.doubts().next().expect("it has doubts");
             let is_retained = self.is_retained(ino)?;
             mutant!(SettledWhileRetained => let is_retained = false);
             if is_retained {
                 return Err(OpError::Busy.into());
             }
+            let Some(doubt) = self.next_doubt(ino, &mark)? else { return Ok(false) };
 
             let may_copy = self.has_space_to_copy(inode, &mark);
-            if self.task.checksums.pieces >= PIECES_MAX
-                || !self.await_stable_piece(ino, doubt.start, may_copy)?
-            {
-                return Ok(false);
+            match self.await_stable_piece(ino, &doubt, may_copy)? {
+                Stability::Stable => {
+                    self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
+                    self.task.checksums.detour.found = None;
+                }
+                Stability::Deferred => return Ok(false),
+                Stability::Unstable => {
+                    let found = self.find_stable_doubt(ino, &mark)?.ok_or(OpError::Busy)?;
+                    self.task.checksums.detour.found = Some(found);
+                }
             }
-            self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
         }
         Ok(true)
+    }
+
+    /// The doubt to go on with, unless that is left to the next operation.
+    fn next_doubt(&mut self, ino: Ino, mark: &Mark) -> Result<Option<Range<u64>>, Stop> {
+        if self.task.checksums.pieces >= PIECES_MAX {
+            return Ok(None);
+        }
+        // After the fence, a piece that cannot be read must not hold up the regions before it.
+        if self.exposure(ino)?.is_none() {
+            return Ok(mark.doubts().next());
+        }
+
+        // A task's waits for relocations only move forward, so only a new one starts over.
+        let state = &self.task.checksums;
+        let position = state.detour.found.unwrap_or(mark.settled);
+        let first = || mark.doubts().next().filter(|_| state.pieces == 0);
+        Ok(mark.doubts_from(position).next().or_else(first))
+    }
+
+    /// The start of a doubt without an unstable block, among those that the task has not searched.
+    fn find_stable_doubt(&mut self, ino: Ino, mark: &Mark) -> Result<Option<u64>, Stop> {
+        mutant!(SettledInOrder => return Ok(None));
+        while let searched = self.task.checksums.detour.searched
+            && let Some(doubt) = mark.doubts_from(searched).next()
+        {
+            let stable_end = self.stable_run_end(ino, &(searched.max(doubt.start)..doubt.end))?;
+            self.task.checksums.detour.searched = stable_end.unwrap_or(doubt.end);
+            if stable_end == Some(doubt.end) {
+                return Ok(Some(doubt.start));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether copies of all the doubts of a file would leave ample space.
@@ -84,27 +142,31 @@ impl OpAttempt<'_, '_, '_, '_> {
         volume.blocks_available >= blocks + volume.blocks / AVAILABLE_SHARE
     }
 
-    /// Waits until no late write can change the piece from this offset on. Returns false if that
-    /// is left to the next operation.
-    fn await_stable_piece(&mut self, ino: Ino, at: u64, may_copy: bool) -> Result<bool, Stop> {
-        mutant!(SettledWhileExposed => return Ok(true));
-        let piece_start = at - at % PIECE_BYTES;
+    /// Has the unstable blocks at the start of a doubt relocated, if the task may copy them.
+    fn await_stable_piece(
+        &mut self,
+        ino: Ino,
+        doubt: &Range<u64>,
+        may_copy: bool,
+    ) -> Result<Stability, Stop> {
+        mutant!(SettledWhileExposed => return Ok(Stability::Stable));
 
         // The wait gives up the claim, and the task's sync would not cover the writes meanwhile.
         let may_wait = self.task.sync.is_none();
         if may_copy && may_wait {
-            match self.await_risk_below(Risk::Unstable, ino, &(at..piece_start + RELOCATED_AHEAD)) {
+            let ahead = doubt.start..doubt.start - doubt.start % PIECE_BYTES + RELOCATED_AHEAD;
+            match self.await_risk_below(Risk::Unstable, ino, &ahead) {
                 // The pieces before a block that cannot be copied are still settled.
                 Ok(()) | Err(Stop::Fail(OpError::Io)) => {}
                 Err(stop) => return Err(stop),
             }
         }
 
-        match self.is_unstable(ino, &(at..piece_start + PIECE_BYTES))? {
-            false => Ok(true),
-            true if may_copy && !may_wait => Ok(false),
-            true => Err(OpError::Busy.into()),
-        }
+        Ok(match self.is_unstable(ino, &first_piece(doubt))? {
+            false => Stability::Stable,
+            true if may_copy && !may_wait => Stability::Deferred,
+            true => Stability::Unstable,
+        })
     }
 
     /// Settles the first bytes of a doubt, and returns the weight of that work.
@@ -119,7 +181,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let has_nothing_to_check = unit.is_none() && self.exposure(ino)?.is_none();
         let Some(extent) = extent.filter(|_| !has_nothing_to_check) else {
             self.fs.changes.clear();
-            return self.settle_below(ino, u64::MAX).map(|()| 1);
+            return self.end_doubts(ino, doubt.start..u64::MAX).map(|()| 1);
         };
 
         // The position advances by whole large units.
@@ -129,13 +191,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         if first_data >= doubt.start + Unit::Large.bytes() {
             self.fs.changes.clear();
-            return self.settle_below(ino, first_data).map(|()| 1);
+            return self.end_doubts(ino, doubt.start..first_data).map(|()| 1);
         }
 
         let Some(unit) = unit else {
-            let end = (doubt.start + 1).next_multiple_of(PIECE_BYTES);
             self.fs.changes.clear();
-            return self.settle_below(ino, end).map(|()| 1);
+            return self.end_doubts(ino, first_piece(doubt)).map(|()| 1);
         };
 
         let piece = self.map_whole_large_units((ino, inode), unit, doubt.clone())?;
@@ -168,7 +229,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             Some(piece.unit.combine(number, first, &sums))
         })?;
 
-        self.settle_below(ino, piece.bytes.end.next_multiple_of(Unit::Large.bytes()))?;
+        let end = piece.bytes.end.next_multiple_of(Unit::Large.bytes());
+        self.end_doubts(ino, piece.bytes.start..end)?;
         if news.units > 0 {
             self.fs.note_settled(news);
         }
@@ -213,4 +275,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.map_piece((ino, inode), unit, piece.bytes.start..piece.bytes.end - excess)
     }
+}
+
+/// The bytes of a doubt that one step settles at most.
+fn first_piece(doubt: &Range<u64>) -> Range<u64> {
+    doubt.start..doubt.end.min((doubt.start + 1).next_multiple_of(PIECE_BYTES))
 }

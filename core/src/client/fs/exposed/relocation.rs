@@ -18,7 +18,7 @@
 
 use super::copier::{Copied, Copier};
 use super::requests::{Requests, Wanted};
-use super::unsynced::Unsynced;
+use super::unsynced_relocations::UnsyncedRelocations;
 use super::{PIECE_BLOCKS, Run, SMALL_PIECE_BLOCKS};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::fs::data::BLOCK;
@@ -117,7 +117,7 @@ pub(in crate::client::fs) struct RelocationTask {
 pub(in crate::client) struct Relocations<'m> {
     pub(in crate::client) requests: Requests,
     pub(in crate::client) copier: Copier<'m>,
-    pub(super) unsynced: Unsynced,
+    pub(super) unsynced: UnsyncedRelocations,
     job: Option<Job>,
     /// `None` while the job's task runs.
     outcome: Option<Outcome>,
@@ -136,7 +136,7 @@ impl<'m> Relocations<'m> {
         Ok(Relocations {
             requests: Requests::default(),
             copier: Copier::carve(arena, blocks)?,
-            unsynced: Unsynced::default(),
+            unsynced: UnsyncedRelocations::default(),
             job: None,
             outcome: None,
             is_short: false,
@@ -290,7 +290,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let patch = self.redirect_patch(ino)?.expect("it has a redirect");
         let (old, _) = self.run_at(ino, blocks.start, 1)?;
         let from = old.and_then(|old| old.blkno()).expect("the task has kept its lock");
-        let first_doubt = self.doubts(ino)?.and_then(|mark| mark.doubts().next());
+        let ends_region = self.ends_region(ino, blocks)?;
         self.reserve_unsynced()?;
         self.apply_replacement(ino, &patch)?;
 
@@ -306,15 +306,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.unchanged.begin_write(self.task, ino);
         }
 
-        // Settling goes in order, and may have stopped in this piece for lack of space.
-        let piece = |block: u64| block / PIECE_BLOCKS;
-        if first_doubt.is_some_and(|doubt| piece(doubt.start / BLOCK) >= piece(blocks.start)) {
+        // Settling may have left this region for lack of space.
+        if ends_region {
             self.fs.fill_in_soon(ino);
         }
         if let Some(left) = &mut self.task.relocation().blocks {
             left.start = blocks.end;
         }
         Ok(())
+    }
+
+    /// Whether these blocks of a file in doubt are the last of a region of its mark.
+    fn ends_region(&mut self, ino: Ino, blocks: &Range<u64>) -> Result<bool, Stop> {
+        let Some(mark) = self.doubts(ino)? else { return Ok(false) };
+        let end = blocks.end * BLOCK;
+        Ok(end.is_multiple_of(1 << mark.shift) || end >= self.file(ino)?.size)
     }
 
     /// Searches the files that are left in one lock group.

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * A task reads a relocated block only when the relocation is [durable](super::unsynced).
+//! * A task reads a relocated block only when that is [durable](super::unsynced_relocations).
 //! * A verdict counts only for the tasks that were waiting before it.
 
 use super::PIECE_BLOCKS;

@@ -72,9 +72,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(is_in_doubt)
     }
 
-    /// Ends the doubts of a file below this offset, together with the edits that are collected.
-    pub(in crate::client::fs) fn settle_below(&mut self, ino: Ino, end: u64) -> Result<(), Stop> {
-        let settled = self.mark_or_empty(ino)?.settled_below(end);
+    /// Ends the doubts in these bytes of a file, together with the edits that are collected.
+    pub(in crate::client::fs) fn end_doubts(
+        &mut self,
+        ino: Ino,
+        bytes: Range<u64>,
+    ) -> Result<(), Stop> {
+        let settled = self.mark_or_empty(ino)?.with_settled(&bytes);
         self.put_mark(ino, &settled)?;
         self.apply_invisible(Effect::Frees)?;
 

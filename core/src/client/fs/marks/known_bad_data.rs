@@ -42,8 +42,10 @@ pub(in crate::client) struct KnownBadData {
     first_complete: u64,
     /// The first reading that is recent enough for an overwrite.
     first_recent: u64,
-    /// The newest eviction that a relocation has met, and the first reading after it.
-    after_eviction: (Era, u64),
+    /// The newest eviction that a relocation has met.
+    eviction: Era,
+    /// The first reading after it.
+    first_after_eviction: u64,
 }
 
 impl KnownBadData {
@@ -162,14 +164,15 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(in crate::client::fs) fn await_list_for_relocation(&mut self) -> Result<(), Stop> {
         let era = self.fs.newest_eviction();
         let known = &mut self.fs.known_bad_data;
-        let (met, first) = known.after_eviction;
 
         // After a failure, each task tries one reading of its own.
         let is_first_call = self.task.bad_data_reading.is_none();
-        if met != era || known.has_failed && is_first_call && first <= known.ended {
-            known.after_eviction = (era, known.begun + 1);
+        let has_failed = known.has_failed && known.first_after_eviction <= known.ended;
+        if known.eviction != era || has_failed && is_first_call {
+            known.eviction = era;
+            known.first_after_eviction = known.begun + 1;
         }
-        self.task.bad_data_reading = Some(known.after_eviction.1);
+        self.task.bad_data_reading = Some(known.first_after_eviction);
         self.await_bad_data_list()
     }
 

@@ -3,7 +3,6 @@
 use super::super::Script;
 use super::super::calls::{File, begin, call, change, create_named, outcome};
 use super::super::checksums::fill_volume;
-use super::super::checksums::pair::{ADD, checksum_op};
 use super::super::journals::stage::OTHER;
 use super::super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::super::offline::resize;
@@ -11,17 +10,15 @@ use super::super::snapshots::{self, await_answer, begin_request, expect_creation
 use super::scene::{Death, SIZE, Scene, THIRD, plan};
 use crate::check::Violation;
 use crate::scenario::events::snapshots::{creation, spec};
+use crate::sim::cluster::Builder;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::op::archive::ByteRange;
-use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, ChecksumRecord};
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::wire::message::FreezeResult;
-use std::rc::Rc;
-use zerocopy::FromBytes;
 
-const MIB: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
 
 /// Of a file that was only appended to, a read copies nothing, and a snapshot the last block.
 pub const AT_REST: Script = Script { name: "a dead host's file is at rest", run: at_rest };
@@ -172,8 +169,8 @@ fn full_at_rest() -> Result<(), Violation> {
 }
 
 /// Leaves this many MiB of a dead host's file in doubt.
-fn in_doubt(mibs: u64) -> Result<Scene, Violation> {
-    let mut scene = Scene::new(plan())?;
+pub(super) fn in_doubt(plan: Builder<'_>, mibs: u64) -> Result<Scene, Violation> {
+    let mut scene = Scene::new(plan)?;
     for _ in 0..2 {
         (0..mibs).try_for_each(|number| scene.write_synced(number * MIB, MIB))?;
     }
@@ -183,8 +180,8 @@ fn in_doubt(mibs: u64) -> Result<Scene, Violation> {
 }
 
 /// Leaves 8 MiB in doubt, and about this much space. Returns the file that has the rest.
-fn short_of_space(free: u64) -> Result<(Scene, File), Violation> {
-    let mut scene = in_doubt(8)?;
+pub(super) fn short_of_space(plan: Builder<'_>, free: u64) -> Result<(Scene, File), Violation> {
+    let mut scene = in_doubt(plan, 8)?;
     let filler @ File { ino, handle, .. } = create_named(&mut scene.stage.world, OTHER, "filler")?;
     let (len, mode, mut size) = (MIB, FallocateMode::Allocate, 0);
     while scene.stage.result(OTHER, &Op::Fallocate { ino, handle, at: size, len, mode })?.is_ok() {
@@ -199,7 +196,7 @@ fn short_of_space(free: u64) -> Result<(Scene, File), Violation> {
 pub const FLOOR: Script = Script { name: "relocations leave some space", run: floor };
 
 fn floor() -> Result<(), Violation> {
-    let (mut scene, _) = short_of_space(7 * MIB)?;
+    let (mut scene, _) = short_of_space(plan(), 7 * MIB)?;
     let world = &mut scene.stage.world;
     let File { ino, handle, .. } = scene.file;
     let read = |number| Op::Read { ino, handle, at: number * MIB, len: MIB as u32 };
@@ -219,7 +216,7 @@ fn floor() -> Result<(), Violation> {
 pub const NO_ROOM: Script = Script { name: "a snapshot's relocations do not fit", run: no_room };
 
 fn no_room() -> Result<(), Violation> {
-    let (mut scene, filler) = short_of_space(10 * MIB)?;
+    let (mut scene, filler) = short_of_space(plan(), 10 * MIB)?;
     expect_creation(&mut scene.stage, &spec("s"), Ok(FreezeResult::NoRoom))?;
     let copied = scene.relocated(OTHER) + scene.relocated(THIRD);
     scene.stage.require("nothing is copied", copied == 0)?;
@@ -238,55 +235,5 @@ fn no_room() -> Result<(), Violation> {
     scene.stage.require("all is copied", copied >= 8 * MIB / BLOCK)?;
 
     snapshots::create(&mut scene.stage, "s")?;
-    scene.land_and_finish()
-}
-
-/// Without a fence, settling ends the doubts. Corruption is then noticed, and the death of the
-/// file's next host repeats no copy.
-pub const SETTLED: Script = Script { name: "a dead host's doubts are settled", run: settled };
-
-fn settled() -> Result<(), Violation> {
-    const MIBS: u64 = 10;
-    let mut scene = in_doubt(MIBS)?;
-    call(&mut scene.stage.world, OTHER, read_op(scene.file, blocks(300, 1)))?;
-    scene.stage.require("a small read copies 64 KiB", scene.relocated(OTHER) == 16)?;
-
-    let deadline = scene.stage.world.now().plus(SECOND * 5);
-    let mut has_doubts = true;
-    while has_doubts && scene.stage.world.now() < deadline {
-        let done = call(&mut scene.stage.world, OTHER, checksum_op(scene.file.ino, ADD))?;
-        let (record, _) = ChecksumRecord::read_from_prefix(&done.data).expect("a record");
-        has_doubts = record.flags & CHECKSUMS_DOUBTED != 0;
-    }
-    scene.stage.require("the doubts end", !has_doubts)?;
-    let copied = scene.relocated(OTHER);
-    scene.stage.require(&format!("each block is copied once: {copied}"), copied == MIBS * 256)?;
-
-    scene.write_synced(MIBS * MIB, BLOCK)?;
-    scene.crash(OTHER);
-    scene.stage.world.disk_mut().land_unbounded_writes();
-    scene.move_to(THIRD)?;
-
-    let blkno = scene.blkno(9 * MIB)?;
-    let sound = Rc::clone(scene.stage.world.disk().content(blkno));
-    let mut corrupt = (*sound).clone();
-    corrupt.0[3] ^= 4;
-    scene.stage.world.disk_mut().overwrite(blkno, Rc::new(corrupt));
-    let read = read_op(scene.file, blocks(9 * MIB / BLOCK, 1));
-    scene.stage.answers(THIRD, &read, Err(OpError::Io))?;
-
-    scene.stage.world.disk_mut().overwrite(blkno, sound);
-    scene.compare(scene.file)?;
-    scene.stage.require("no copy is repeated", scene.relocated(THIRD) == 0)?;
-    scene.finish()
-}
-
-/// Settling copies nothing while space is short, although the copies would fit.
-pub const UNSETTLED: Script = Script { name: "settling finds little space", run: unsettled };
-
-fn unsettled() -> Result<(), Violation> {
-    let (mut scene, _) = short_of_space(16 * MIB)?;
-    scene.stage.answers(OTHER, &checksum_op(scene.file.ino, ADD), Err(OpError::Busy))?;
-    scene.stage.require("nothing is copied", scene.relocated(OTHER) == 0)?;
     scene.land_and_finish()
 }
