@@ -202,6 +202,8 @@ impl Log {
                     false => self.on_server(at, &message),
                 };
                 checked.map_err(|what| format!("client {client}: {what}"))?;
+            } else if sent.is_dialer && link.mount.is_none() {
+                self.on_operator(&body);
             }
         }
         self.connections.insert(id, link);
@@ -238,6 +240,16 @@ impl Log {
             }
         }
         Ok(())
+    }
+
+    /// Records a fence that an operator has made, whether or not the leader accepts that.
+    fn on_operator(&mut self, body: &[u8]) {
+        if let Ok(Frame { message: Some(message), .. }) = Frame::parse(body)
+            && message.part == Part::Request
+            && let Ok(ClientRequest::Fence(confirmation)) = parse(&message)
+        {
+            self.client(confirmation.client).is_fenced = true;
+        }
     }
 
     fn on_client(
