@@ -279,8 +279,8 @@ impl Mark {
     /// in another region than the position, the settled part of that is in doubt again.
     #[must_use]
     pub fn with_settled(self, bytes: &Range<u64>) -> Mark {
-        let first_doubt = self.doubts_from(bytes.start).next();
-        assert!(first_doubt.is_some_and(|it| it.start == bytes.start), "no doubt is skipped");
+        let doubt_start = self.doubts_from(bytes.start).next().map(|doubt| doubt.start);
+        assert!(doubt_start == Some(bytes.start), "no doubt is skipped");
 
         let before = Regions::of(0..bytes.start >> self.shift);
         let after = Regions::of(bytes.end >> self.shift..REGIONS);
@@ -298,8 +298,8 @@ impl Mark {
 
     /// The same from the region with this offset on.
     pub fn doubts_from(self, at: u64) -> impl Iterator<Item = Range<u64>> {
-        let numbers = (at >> self.shift..REGIONS).filter(move |it| self.doubted.contains(*it));
-        numbers.map(move |number| {
+        let is_doubted = move |number: &u64| self.doubted.contains(*number);
+        (at >> self.shift..REGIONS).filter(is_doubted).map(move |number| {
             let region = number << self.shift..(number + 1) << self.shift;
             if region.contains(&self.settled) { self.settled..region.end } else { region }
         })

@@ -9,8 +9,8 @@
 //! * No byte is settled while an evicted client can change it. The doubt is all that tells an
 //!   [exposed](crate::client::fs::exposed) block from others. So unstable blocks are relocated
 //!   first, but only if the copies of all the file's doubts fit easily.
-//! * Where such a block stays, settling goes on with a region that has none. It leaves a region
-//!   unfinished only for one that it can finish, so it comes to an end.
+//! * Where such a block stays, settling goes on with a region that has none, so it comes to an end.
+//!   The part that it has settled of the region that it leaves is in doubt again.
 //! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
 //!   those ranges, or a sound overwrite, so the operator has to decide.
 //! * The position within a region is part of the mark, so a new doubt resets it.
