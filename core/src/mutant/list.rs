@@ -82,6 +82,8 @@ with_late_write_mutants! {
     UnknownRootIsTorn,
     /// A volume grows although a node's device is too small.
     GrowBeforeAllSee,
+    /// A leader that cannot read its own quorum block ignores the size of its device.
+    UnreadLeaderGrows,
     /// A mount raises its bounds only when the new size is confirmed.
     BoundRaisedLate,
     /// The new spare super block is written before the new size is confirmed.

@@ -377,7 +377,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         UnconfirmedKept => Script(settings::NEVER_CONFIRMED),
         AnsweredBeforeMountsKnow => Script(settings::LATE_NOTICE),
         SmallVoterLeads => Script(settings::OLD_SIZE),
-        GrowBeforeAllSee | SpareBeforeCommit | OldSpareFreed => Script(settings::RESCANS),
+        GrowBeforeAllSee | UnreadLeaderGrows | SpareBeforeCommit | OldSpareFreed => {
+            Script(settings::RESCANS)
+        }
         EncryptionNotRequired | UnencryptedMountAgrees | RefusedMountNeverEncrypts => {
             Script(settings::ENCRYPTION)
         }

@@ -149,7 +149,8 @@ impl Voter<'_> {
     }
 
     /// The part of the own record that describes the settings.
-    pub(super) fn published(&self) -> Option<Published> {
+    #[must_use]
+    pub fn published(&self) -> Option<Published> {
         let settings = self.known.settings?;
         let (device_blocks, address) = (self.known.device_blocks, self.membership.address);
         let (features_known, is_preemptible) = (INCOMPAT_KNOWN, self.known.is_preemptible);

@@ -82,9 +82,14 @@ impl SettingsState<'_> {
         if let Some(changed) = changed_slot(volume, proposed) {
             return self.member_obstacle(changed, proposed, voter).filter(|_| changed == slot);
         }
-        let is_own = slot == self.slot;
-        let record = if is_own { voter.view(slot).record() } else { voter.running(slot) };
-        let (reason, detail) = match record?.published {
+        // The leader is running even if its scan could not read its own block.
+        let published = if slot == self.slot {
+            mutant!(UnreadLeaderGrows if voter.view(slot).record().is_none() => return None);
+            voter.published()
+        } else {
+            voter.running(slot)?.published
+        };
+        let (reason, detail) = match published {
             None => (Reason::NO_ANSWER, 0),
             Some(published) => {
                 // Only a larger size depends on the device: a voter with a small one stands by.

@@ -25,7 +25,8 @@ use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::format::features::{
     INCOMPAT_CLONES, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_WIRE_ENCRYPTION,
 };
-use outrider_core::format::layout::spare_blkno;
+use outrider_core::format::layout::{QUORUM_BLKNO, spare_blkno};
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::root::Root;
 use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::wire::message::{NodeId, Obstacle, Reason};
@@ -117,7 +118,7 @@ fn server(world: &World, host: HostId) -> Option<&Server<'static>> {
 }
 
 fn slot(host: HostId) -> NodeId {
-    NodeId::Voter(outrider_core::format::quorum::Slot::ALL[usize::from(host.0)])
+    NodeId::Voter(Slot::ALL[usize::from(host.0)])
 }
 
 /// A volume grows only when the last host has seen the new size.
@@ -134,6 +135,20 @@ fn rescans() -> Result<(), Violation> {
         run(&mut cluster.world, SECOND * 2)?;
         cluster.refused(node, Reason::SMALL_DEVICE, BLOCKS)?;
     }
+
+    // The leader still has the old size, and cannot read what it has published.
+    let own_block = Slot::ALL[usize::from(leader.0)].blkno(QUORUM_BLKNO);
+    cluster.ask(GROW);
+    for _ in 0..2000 {
+        cluster.world.disk_mut().make_unreadable(own_block, true);
+        run(&mut cluster.world, MILLI / 10)?;
+    }
+    cluster.world.disk_mut().make_unreadable(own_block, false);
+    let found = cluster.obstacles()?;
+    let objects =
+        found == [Obstacle { node: slot(leader), reason: Reason::SMALL_DEVICE, detail: BLOCKS }];
+    cluster.require(&format!("the leader objects: {found:?}"), objects)?;
+
     cluster.rescan(LARGE, None);
     cluster.world.disk_mut().make_unreadable(spare_blkno(LARGE), true);
     cluster.refused(slot(leader), Reason::IO, LARGE - 1)?;
