@@ -898,6 +898,8 @@ with_late_write_mutants! {
     CloneKeepsChecksum,
     /// A copy shares unverified data with a file that cannot get its checksums.
     CopyLosesChecksums,
+    /// A step of a clone counts a part of a unit that it has neither verified nor finished.
+    StepCountsUnfinishedUnit,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
     /// A transfer that has begun under the lease goes on writing after it.

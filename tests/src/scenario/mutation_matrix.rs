@@ -232,6 +232,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         RedirectUsesReserve => Script(clones::features::FULL),
         StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
+        StepCountsUnfinishedUnit => Script(clones::features::COPY_STOPPED),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),
         ProjectMovesIntoLimit => Script(quotas::BORDERS),
         UncountedCredited => Script(quotas::ENABLED),

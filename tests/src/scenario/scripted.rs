@@ -281,6 +281,7 @@ pub const ALL: &[Script] = &[
     clones::failures::LOCK_LOST,
     clones::failures::READS_EVICTED,
     READ_AFTER_LEASE,
+    clones::failures::RETAINED_IN_UNIT,
     clones::failures::TABLE_UNREADABLE,
     clones::features::QUOTAS,
     clones::features::ARCHIVED,

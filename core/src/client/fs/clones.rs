@@ -12,6 +12,7 @@
 //! * A piece of a snapshot is first marked in its *twin*, the live file, if that still maps it. So
 //!   it stays shared when the snapshot is deleted.
 //! * No block becomes shared while an evicted client may write it.
+//! * No reply counts a part of a unit that the clone has neither verified nor finished.
 //! * The bytes past the end of either file never become part of the target.
 
 use super::access::may_alter;
@@ -46,6 +47,8 @@ pub(super) struct CloneTask {
     is_prepared: bool,
     /// A piece was not cloned before, so the source needs a write lock.
     writes_source: bool,
+    /// The last piece has ended within a unit of the source. The target lacks that checksum so far.
+    is_within_unit: bool,
 }
 
 /// Blocks over which neither file's mapping changes.
@@ -77,9 +80,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         // A copy has not verified a unit that it leaves unfinished, so its caller copies that.
         let excess = if matches!(op.mode, CloneMode::Copy(_)) { done % UNIT_BYTES } else { 0 };
+        let is_within_unit = self.task.cloning().is_within_unit;
+        mutant!(StepCountsUnfinishedUnit => let is_within_unit = false);
         match (result, op.mode) {
             (Ok(()), _) => Ok(Reply::Offset(done)),
             (Err(stop), CloneMode::Whole) => Err(stop),
+            (Err(stop), CloneMode::Step) if is_within_unit => {
+                // These waits may never end. It can begin again, so it gives way during them.
+                self.task.changed &= !matches!(stop, Stop::Wait(Wait::Fence | Wait::Relocation));
+                Err(stop)
+            }
             (Err(Stop::Fail(_) | Stop::Wait(Wait::Fence | Wait::Relocation)), _)
                 if done > excess =>
             {
@@ -137,6 +147,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             let bytes = self.clone_piece(&rest, &out, &mut into)?;
             let state = self.task.cloning();
             (state.done, state.work) = (done + bytes, state.work.saturating_add(1));
+            let unit_bytes = out.checksums.active_unit().map_or(BLOCK, Unit::bytes);
+            state.is_within_unit = !(op.from + state.done).is_multiple_of(unit_bytes);
             if state.done == end {
                 break;
             }

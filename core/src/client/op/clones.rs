@@ -47,7 +47,8 @@ pub enum CloneMode {
     /// or [allocated](crate::format::item::Inode::allocated), if the source is shorter than
     /// [`COPY_BYTES_MIN`], if the target cannot get its checksums, and on a full volume.
     Copy(Handle),
-    /// A bounded amount of work. What the target already shares is left alone.
+    /// A bounded amount of work. What the target already shares is left alone. If it has to stop
+    /// within a unit of checksums, it fails, although it has changed the target.
     Step,
     /// As `Step`, for the whole range at one instant. It fails with `Range` if the target is longer
     /// than that. It is never short, but may fail after it has changed the target.

@@ -21,7 +21,7 @@ use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode::{Copy, Step};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::format::checksums::Unit::Small;
+use outrider_core::format::checksums::Unit::{Large, Small};
 use outrider_core::format::features::INCOMPAT_REDUNDANCY;
 use outrider_core::lock::Mode;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
@@ -136,6 +136,26 @@ fn retained() -> Result<(), Violation> {
     let ended = outcome(&mut stage.world, OTHER, id, MILLI * 500)?;
     stage.require("the clone waits", ended.is_none())?;
     end(&mut stage.world, OTHER, id).map(drop)
+}
+
+/// A step that waits for a fence within a unit cannot end short. A signal still ends it.
+pub const RETAINED_IN_UNIT: Script =
+    Script { name: "a clone meets a retained file within a unit", run: retained_in_unit };
+
+fn retained_in_unit() -> Result<(), Violation> {
+    let mut pair = Pair::on(start(plan().without_marks())?, Large)?;
+    pair.run(&[Write(BLOCK, LARGE), Commit, Write(BLOCK, 9)])?;
+    let stage = &mut pair.stage;
+    let target = create_named(&mut stage.world, OTHER, "clone")?;
+    stage.world.crash(WRITER);
+    let source = open(&mut stage.world, OTHER, pair.files[0])?;
+
+    let id = begin(&mut stage.world, OTHER, clone_op(source, target, Step));
+    let has_waited = outcome(&mut stage.world, OTHER, id, MILLI * 200)?.is_none();
+    stage.world.with(OTHER, |at: &mut Platform, now| at.interrupt(now, id));
+    let ended = outcome(&mut stage.world, OTHER, id, SECOND * 2)?;
+    let is_interrupted = matches!(ended, Some(Err(OpError::Interrupted)));
+    stage.require(&format!("a signal ends its wait: {ended:?}"), has_waited && is_interrupted)
 }
 
 /// Nothing is skipped or freed meanwhile, and mounts go on.

@@ -137,6 +137,7 @@ fn copied_checksums() -> Result<(), Violation> {
 }
 
 /// A copy that a quota stops reports only whole units, so its caller verifies the unfinished one.
+/// A step has no such caller, and fails.
 pub const COPY_STOPPED: Script =
     Script { name: "a copy that shares is stopped within a unit", run: copy_stopped };
 
@@ -148,7 +149,11 @@ fn copy_stopped() -> Result<(), Violation> {
     stage.limit(project, 25, 0)?;
     pair.files[0] = stage.create(WRITER, dir, "copy")?;
     stage.changes(WRITER, &clone_op(source, pair.files[0], Copy(source.handle)), LARGE)?;
-    pair.lacks(25 * BLOCK - LARGE, &[])
+    pair.lacks(25 * BLOCK - LARGE, &[])?;
+
+    let stage = &mut pair.stage;
+    call(&mut stage.world, WRITER, resize(pair.files[0].ino, 0))?;
+    stage.answers(WRITER, &clone_op(source, pair.files[0], Step), Err(OpError::Quota))
 }
 
 /// The records end where the extents do, so that neither file needs space for its deletion.
