@@ -68,6 +68,11 @@ const WITHOUT_PATH: &[libc::c_long] = &[
     libc::SYS_getdents,
 ];
 
+/// The numbers of getdents and getdents64 in a program of 32 bits. No call of 64 bits with one of
+/// these numbers walks a path, so it does no harm if a program is taken for such a one.
+const LISTINGS_32_BIT: [libc::c_long; 2] =
+    if cfg!(target_arch = "x86_64") { [141, 220] } else { [141, 217] };
+
 /// Calls that are unrelated if their descriptor is a pipe, a socket or a terminal.
 const TRANSFERS: [libc::c_long; 4] =
     [libc::SYS_read, libc::SYS_readv, libc::SYS_write, libc::SYS_writev];
@@ -89,7 +94,8 @@ impl SystemCall {
     /// Whether it is known to use only a descriptor.
     #[must_use]
     pub fn has_no_path(&self) -> bool {
-        !self.is_32_bit && WITHOUT_PATH.contains(&self.number)
+        let known = if self.is_32_bit { &LISTINGS_32_BIT } else { WITHOUT_PATH };
+        known.contains(&self.number)
     }
 
     /// Parses a line of `/proc/TID/syscall`.
@@ -197,7 +203,7 @@ fn parse(line: &str) -> Call {
 
 #[cfg(test)]
 mod tests {
-    use super::{Call, has_exited, is_in_unrelated_call, libc, parse};
+    use super::{Call, SystemCall, has_exited, is_in_unrelated_call, libc, parse};
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
@@ -215,6 +221,17 @@ mod tests {
             assert_eq!(call(libc::SYS_wait4, tail), Call::Unknown);
         }
         assert_eq!([parse("running\n"), parse("")], [Call::Unknown, Call::Unknown]);
+    }
+
+    #[test]
+    fn listings_have_no_path_in_programs_of_either_size() {
+        let has_no_path = |number: libc::c_long, tail| {
+            let line = format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 {tail}\n");
+            SystemCall::parse(&line).unwrap().has_no_path()
+        };
+        let (wide, narrow) = ("0x7ffc85310238 0x7f8e210ff2ad", "0xffd01230 0xf7f0a549");
+        assert!(has_no_path(libc::SYS_getdents64, wide) && has_no_path(141, narrow));
+        assert!(!has_no_path(141, wide) && !has_no_path(libc::SYS_fstat, narrow));
     }
 
     #[test]

@@ -160,6 +160,8 @@ struct ProcessState {
     is_idle: bool,
     /// It awaits a directory's attributes in getdents(2).
     is_listing: bool,
+    /// The mount holds its GETATTR back for the drop of a name, and has found it in a path walk.
+    awaits_name_drop: bool,
     /// It waits for a locked page.
     is_blocked: bool,
     /// It waits for an inode's lock.
@@ -465,8 +467,16 @@ impl State {
         request.cache_info.written = self.now;
         self.counts.borrow_mut().requests += 1;
         self.counts.borrow_mut().aborted += u64::from(result == Err(OpError::Interrupted));
+
+        // Such an ESTALE says nothing about the inode. It has the walk repeated, which Linux does
+        // only once.
+        let process = request.pid.and_then(|pid| self.processes.get_mut(&pid));
+        let may_repeat = process.is_some_and(|process| {
+            std::mem::take(&mut process.awaits_name_drop) && !process.retrying
+        });
+        let repeats_walk = may_repeat && result == Err(OpError::Stale);
         if let Some(ticket) = request.ticket.take() {
-            self.history.borrow_mut().end(ticket, Some(&result));
+            self.history.borrow_mut().end(ticket, (!repeats_walk).then_some(&result));
         }
         request.stage = Stage::Answered(result);
         self.progress.note();

@@ -179,7 +179,10 @@ impl coherence::Kernel for Kernel {
     }
 
     async fn is_in_call_without_path(&self, thread: u32) -> bool {
-        self.0.borrow().processes.get(&Pid(thread)).is_some_and(|process| process.is_listing)
+        let mut state = self.0.borrow_mut();
+        let Some(process) = state.processes.get_mut(&Pid(thread)) else { return false };
+        process.awaits_name_drop = !process.is_listing;
+        process.is_listing
     }
 
     async fn runnable_threads(&self) -> Vec<u32> {
