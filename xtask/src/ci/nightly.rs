@@ -75,6 +75,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         let mut command = Command::new(&own);
         command.current_dir(root()).args(tools.option()).args(task.split(' '));
         command.env("OUTRIDER_TRIALS", TRIALS).env("PROPTEST_RNG_SEED", seed.to_string());
+        command.env("OUTRIDER_FIRST_SEED", seed.to_string());
         if times.time(&task, || succeed(&task, &mut command)).is_err() {
             failed.push(task);
         }

@@ -242,7 +242,7 @@ fn journal_corrupt() -> Result<(), Violation> {
 pub const UNDER_LOAD: Script = Script { name: "blocks go bad under load", run: under_load };
 
 fn under_load() -> Result<(), Violation> {
-    for seed in 0..crate::trials::trials(1) {
+    for seed in crate::trials::seeds(1) {
         let (mut world, mut rng) = (mount::without_faults(seed), Rng::new(seed).fork("bad blocks"));
         let volume = volume(&world.disk().image()).expect("it was formatted");
         run(&mut world, SECOND * 4)?;

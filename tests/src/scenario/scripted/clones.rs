@@ -106,7 +106,7 @@ fn power_cuts() -> Result<(), Violation> {
 pub const RANDOM: Script = Script { name: "clones are changed at random", run: random };
 
 fn random() -> Result<(), Violation> {
-    for seed in 0..crate::trials::trials(8) {
+    for seed in crate::trials::seeds(8) {
         let plan = plan().each_mount(|it| it.evicts_at_random = seed % 4 < 2);
         let (mut pair, mut rng) = (cloned(plan, UNITS[seed as usize % 2])?, Rng::new(seed));
         for _ in 0..200 {

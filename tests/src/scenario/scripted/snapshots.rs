@@ -173,7 +173,7 @@ fn finish(mut pair: Pair) -> Result<(), Violation> {
 pub const RANDOM: Script = Script { name: "snapshots are taken at random", run: random };
 
 fn random() -> Result<(), Violation> {
-    for seed in 0..crate::trials::trials(4) {
+    for seed in crate::trials::seeds(4) {
         let plan = plan().each_mount(|it| it.evicts_at_random = seed % 4 < 2);
         let mut pair = Pair::on(start(plan)?, [Unit::Small, Unit::Large][seed as usize % 2])?;
         let (mut rng, mut kept, one) = (Rng::new(seed), Vec::new(), pair.files[0].ino);

@@ -23,7 +23,7 @@ use crate::sim::platform::TIMING;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
-use crate::trials::trials;
+use crate::trials::seeds;
 use outrider_core::client::node::MountState;
 use outrider_core::client::op::{FallocateMode, Op, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
@@ -36,7 +36,7 @@ const DEATHS: u32 = 3;
 
 /// See the module.
 pub const HOSTS_DIE: Script =
-    Script { name: "mounts die in random writes", run: || (0..trials(2)).try_for_each(hosts_die) };
+    Script { name: "mounts die in random writes", run: || seeds(2).try_for_each(hosts_die) };
 
 /// Runs [`HOSTS_DIE`] with one seed.
 ///
