@@ -166,7 +166,7 @@ impl Exposure {
         mutant!(FileAtRestExposed => return (Risk::Exposed, most));
 
         let len = self.same_doubt(block, most);
-        if self.mark.is_some_and(|mark| mark.excuses(block * BLOCK, data)) {
+        if self.mark.as_ref().is_some_and(|mark| mark.excuses(block * BLOCK, data)) {
             return (Risk::Unstable, len);
         }
         match self.partial_block() {
@@ -183,35 +183,28 @@ impl Exposure {
         (!self.size.is_multiple_of(BLOCK)).then_some(self.size / BLOCK)
     }
 
-    /// The number of blocks from this one on, up to `most`, of which all or none are in doubt.
+    /// The number of blocks from this one on, up to `most`, in which the same births are in doubt.
     #[must_use]
     pub fn same_doubt(&self, block: u64, most: u64) -> u64 {
         let Some(mark) = &self.mark else { return most };
-        let settled = mark.settled_part();
-        if settled.contains(&(block * BLOCK)) {
-            return most.min(settled.end / BLOCK - block);
+        let settled = mark.settled / BLOCK;
+        if block < settled {
+            return most.min(settled - block);
         }
 
         let shift = u32::from(mark.shift) - BLOCK.ilog2();
         let first = block >> shift;
         let last = (block.saturating_add(most) >> shift).min(REGIONS);
-        let is_doubted = mark.doubted.contains(first);
-        let begins_in_doubt = |number: u64| {
-            mark.doubted.contains(number) && !settled.contains(&(number << mark.shift))
-        };
-        let differs = |number: &u64| match is_doubted {
-            true => !begins_in_doubt(*number),
-            false => mark.doubted.contains(*number),
-        };
-        let other = (first + 1..=last).find(differs);
+        let newest = mark.doubted.newest_in(first);
+        let other = (first..=last).find(|number| mark.doubted.newest_in(*number) != newest);
         other.map_or(most, |number| most.min((number << shift) - block))
     }
 
     /// The first block from this one on that is exposed if it is written, old and unshared.
     #[must_use]
     pub fn next_candidate(&self, block: u64) -> Option<u64> {
-        let doubt = self.mark.and_then(|mark| mark.doubts_from(block * BLOCK).next());
-        let doubt = doubt.map(|doubt| block.max(doubt.start / BLOCK));
+        let doubt = self.mark.as_ref().and_then(|mark| mark.doubts_from(block * BLOCK).next());
+        let doubt = doubt.map(|doubt| doubt.start / BLOCK);
         doubt.into_iter().chain(self.partial_block().filter(|last| *last >= block)).min()
     }
 

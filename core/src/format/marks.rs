@@ -10,14 +10,23 @@
 //! * Only a regular file has a mark item, and that has at least one region.
 //! * No block whose birth is before [`Mark::horizon`] has been overwritten under the mark. Nor has
 //!   a cloned one, unless it was [cloned in doubt](Mark::has_clones).
+//! * Nor has a block that is newer than [the bound of its region](Doubts).
+
+mod doubts;
+mod regions;
+
+pub use doubts::{Doubts, LAYERS};
+pub use regions::Regions;
 
 use super::checksums::Unit;
 use super::item::Written;
 use super::snapshots::Era;
 use crate::error::Corruption;
 use crate::{mutant, record};
-use core::ops::{BitAnd, BitOr, Range, RangeInclusive};
+use core::ops::{Range, RangeInclusive};
+use doubts::Layer;
 use heapless::Vec;
+use regions::WORDS;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -28,12 +37,11 @@ pub const SHIFT_DEFAULT: u8 = 24;
 /// The valid logarithms. A region has whole units, and the largest ones cover any file.
 pub const SHIFTS: RangeInclusive<u8> = Unit::Large as u8..=63 - REGIONS.ilog2() as u8;
 
-const WORDS: usize = (REGIONS / u64::BITS as u64) as usize;
 const VALUE_BYTES_MAX: usize = size_of::<MarkRecord>() + WORDS * size_of::<MarkWords>();
 
 record! {
     /// The start of a mark item. Up to 16 `MarkWords` follow, of which the last is not zero.
-    pub struct MarkRecord [16] {
+    pub struct MarkRecord [32] {
         /// The logarithm of the size of a region, from 16 to 53.
         shift: u8,
         /// 1 if blocks in doubt have been cloned, and otherwise 0.
@@ -42,98 +50,22 @@ record! {
         reserved: [u8; 2],
         /// The lowest horizon under which a marked region was overwritten.
         horizon: U32,
-        /// The offset up to which its own region is settled; a multiple of 64 KiB.
+        /// The offset below which the doubted regions are settled; a multiple of 64 KiB.
         settled: U64,
+        /// The newest birth of a block that may be overwritten in a written region.
+        newest_written: U32,
+        /// The same for the doubted regions of layers 1 to 3, descending; 0 for an unused layer.
+        newest_doubted: [U32; LAYERS],
     }
 
     /// One bit for each of 64 regions, lowest first.
-    pub struct MarkWords [16] {
+    pub struct MarkWords [24] {
         /// The regions that the last holder of the write lock has marked.
         written: U64,
-        /// Those that earlier writers have left behind.
-        doubted: U64,
-    }
-}
-
-/// A set of regions, by their numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Regions([u64; WORDS]);
-
-impl Regions {
-    /// No region.
-    pub const EMPTY: Regions = Regions([0; WORDS]);
-
-    /// Those of these regions that exist.
-    #[must_use]
-    pub fn of(numbers: Range<u64>) -> Regions {
-        Regions(core::array::from_fn(|index| {
-            let below = |bound: u64| {
-                let bits = bound.saturating_sub(index as u64 * 64).min(64);
-                !u64::MAX.unbounded_shl(bits as u32)
-            };
-            below(numbers.end) & !below(numbers.start)
-        }))
-    }
-
-    /// Whether it has no region.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Regions::EMPTY
-    }
-
-    /// Whether it has this region.
-    #[must_use]
-    pub fn contains(&self, number: u64) -> bool {
-        number < REGIONS && self.0[(number / 64) as usize] >> (number % 64) & 1 == 1
-    }
-
-    /// Whether it has every region of `other`.
-    #[must_use]
-    pub fn covers(&self, other: &Regions) -> bool {
-        *self & *other == *other
-    }
-
-    /// The numbers of its regions, in ascending order.
-    pub fn numbers(self) -> impl Iterator<Item = u64> {
-        (0..REGIONS).filter(move |number| self.contains(*number))
-    }
-
-    /// The regions of twice the size of which it has either half.
-    #[must_use]
-    pub fn doubled_if_either(self) -> Regions {
-        self.doubled(|first, second| first || second)
-    }
-
-    /// The regions of twice the size of which it has both halves.
-    #[must_use]
-    pub fn doubled_if_both(self) -> Regions {
-        self.doubled(|first, second| first && second)
-    }
-
-    fn doubled(self, is_kept: impl Fn(bool, bool) -> bool) -> Regions {
-        let mut doubled = Regions::EMPTY;
-        for number in 0..REGIONS / 2 {
-            if is_kept(self.contains(2 * number), self.contains(2 * number + 1)) {
-                doubled.0[(number / 64) as usize] |= 1 << (number % 64);
-            }
-        }
-        doubled
-    }
-}
-
-impl BitOr for Regions {
-    type Output = Regions;
-
-    fn bitor(self, other: Regions) -> Regions {
-        Regions(core::array::from_fn(|index| self.0[index] | other.0[index]))
-    }
-}
-
-impl BitAnd for Regions {
-    type Output = Regions;
-
-    fn bitand(self, other: Regions) -> Regions {
-        Regions(core::array::from_fn(|index| self.0[index] & other.0[index]))
+        /// The low bit of the layer of those that earlier writers have left behind; 0 for none.
+        layer_low: U64,
+        /// The high bit of that number.
+        layer_high: U64,
     }
 }
 
@@ -146,21 +78,30 @@ pub struct Mark {
     pub horizon: Era,
     /// Blocks have been cloned while they were in doubt.
     pub has_clones: bool,
-    /// The position of settling. The region in which it lies is settled up to there.
+    /// The offset below which the doubted regions are settled.
     pub settled: u64,
     /// The regions that the last holder of the write lock has marked. For anyone else they are
     /// [doubts](Self::abandoned).
     pub written: Regions,
+    /// The newest birth of a block that may be overwritten in those.
+    pub newest_written: Era,
     /// The regions that earlier writers have left behind.
-    pub doubted: Regions,
+    pub doubted: Doubts,
 }
 
 impl Mark {
     /// A mark without regions, which stands for a missing item.
     #[must_use]
     pub fn new(shift: u8, horizon: Era) -> Mark {
-        let [written, doubted] = [Regions::EMPTY; 2];
-        Mark { shift, horizon, has_clones: false, settled: 0, written, doubted }
+        Mark {
+            shift,
+            horizon,
+            has_clones: false,
+            settled: 0,
+            written: Regions::EMPTY,
+            newest_written: Era(0),
+            doubted: Doubts::default(),
+        }
     }
 
     /// A doubt about every block of a file of this size, whatever its birth.
@@ -170,7 +111,7 @@ impl Mark {
         while !mark.reaches(size) {
             mark = mark.doubled();
         }
-        mark.with_doubts(Regions::of(mark.touched(&(0..size.max(1)))))
+        mark.with_doubts(Regions::of(mark.touched(&(0..size.max(1)))), Era::NEVER)
     }
 
     /// Parses the value of an item.
@@ -187,12 +128,21 @@ impl Mark {
         let mut mark = Mark::new(record.shift, Era(record.horizon.get()));
         mark.has_clones = record.has_clones == 1;
         mark.settled = record.settled.get();
+        mark.newest_written = Era(record.newest_written.get());
+        let mut layers = record
+            .newest_doubted
+            .map(|newest| Layer { regions: Regions::EMPTY, newest: Era(newest.get()) });
         for (index, word) in words.iter().enumerate() {
+            let (low, high) = (word.layer_low.get(), word.layer_high.get());
             mark.written.0[index] = word.written.get();
-            mark.doubted.0[index] = word.doubted.get();
+            layers[0].regions.0[index] = low & !high;
+            layers[1].regions.0[index] = high & !low;
+            layers[2].regions.0[index] = high & low;
         }
+        mark.doubted = Doubts::of(layers);
 
         let is_valid = SHIFTS.contains(&mark.shift)
+            && mark.doubted.0 == layers
             && record.has_clones <= 1
             && mark.settled.is_multiple_of(Unit::Large.bytes())
             && mark.words() == words.len();
@@ -208,18 +158,24 @@ impl Mark {
             reserved: [0; 2],
             horizon: self.horizon.0.into(),
             settled: self.settled.into(),
+            newest_written: self.newest_written.0.into(),
+            newest_doubted: self.doubted.0.map(|layer| layer.newest.0.into()),
         };
         let mut value = Vec::from_iter(record.as_bytes().iter().copied());
         for index in 0..self.words() {
-            let written = self.written.0[index].into();
-            let doubted = self.doubted.0[index].into();
-            value.extend(MarkWords { written, doubted }.as_bytes().iter().copied());
+            let [first, second, third] = self.doubted.0.map(|layer| layer.regions.0[index]);
+            let words = MarkWords {
+                written: self.written.0[index].into(),
+                layer_low: (first | third).into(),
+                layer_high: (second | third).into(),
+            };
+            value.extend(words.as_bytes().iter().copied());
         }
         value
     }
 
     fn words(&self) -> usize {
-        let all = self.written | self.doubted;
+        let all = self.written | self.doubted.regions();
         all.0.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1)
     }
 
@@ -244,71 +200,52 @@ impl Mark {
     /// The same with regions of twice the size.
     #[must_use]
     pub fn doubled(self) -> Mark {
-        // The position must not come to cover a doubt in the first half of its new region.
-        let number = self.settled >> self.shift;
-        let follows_doubt = number % 2 == 1 && self.doubted.contains(number - 1);
-        mutant!(GrowthSettlesDoubt => let follows_doubt = false);
-
         Mark {
             shift: self.shift + 1,
-            settled: if follows_doubt { 0 } else { self.settled },
             written: self.written.doubled_if_either(),
-            doubted: self.doubted.doubled_if_either(),
+            doubted: self.doubted.map(Regions::doubled_if_either),
             ..self
         }
     }
 
-    /// The same with these doubts too. Settling begins again, because it may have passed them.
+    /// The same with a doubt about the blocks of these regions that were born up to this era.
+    /// Settling begins again, because it may have passed them.
     #[must_use]
-    pub fn with_doubts(self, regions: Regions) -> Mark {
+    pub fn with_doubts(self, regions: Regions, newest: Era) -> Mark {
         if regions.is_empty() {
             return self;
         }
         let settled = 0;
         mutant!(SettlingPassesNewDoubt => let settled = self.settled);
-        Mark { doubted: self.doubted | regions, settled, ..self }
+        Mark { doubted: self.doubted.with(regions, newest), settled, ..self }
     }
 
     /// What it means to anyone but its writer: each written region is a doubt.
     #[must_use]
     pub fn abandoned(self) -> Mark {
-        Mark { written: Regions::EMPTY, ..self.with_doubts(self.written) }
+        let doubted = self.with_doubts(self.written, self.newest_written);
+        Mark { written: Regions::EMPTY, newest_written: Era(0), ..doubted }
     }
 
-    /// The same after these bytes have been settled, which begin where a doubt does. If they are
-    /// in another region than the position, the settled part of that is in doubt again.
+    /// The same after the doubts below this offset have been settled.
     #[must_use]
-    pub fn with_settled(self, bytes: &Range<u64>) -> Mark {
-        let doubt_start = self.doubts_from(bytes.start).next().map(|doubt| doubt.start);
-        assert!(doubt_start == Some(bytes.start), "no doubt is skipped");
-
-        let before = Regions::of(0..bytes.start >> self.shift);
-        let after = Regions::of(bytes.end >> self.shift..REGIONS);
-        let doubted = self.doubted & (before | after);
-
-        let end = bytes.end.min(REGIONS << self.shift);
+    pub fn settled_below(self, end: u64) -> Mark {
+        let passed = Regions::of(0..end >> self.shift);
+        let doubted = self.doubted.map(|regions| regions.without(passed));
         let settled = if doubted.is_empty() { 0 } else { end - end % Unit::Large.bytes() };
         Mark { doubted, settled, has_clones: self.has_clones && !doubted.is_empty(), ..self }
     }
 
     /// The bytes of each doubted region that are not settled, in ascending order.
-    pub fn doubts(self) -> impl Iterator<Item = Range<u64>> {
+    pub fn doubts(&self) -> impl Iterator<Item = Range<u64>> + use<> {
         self.doubts_from(0)
     }
 
-    /// The same from the region with this offset on.
-    pub fn doubts_from(self, at: u64) -> impl Iterator<Item = Range<u64>> {
-        let is_doubted = move |number: &u64| self.doubted.contains(*number);
-        (at >> self.shift..REGIONS).filter(is_doubted).map(move |number| {
-            let region = number << self.shift..(number + 1) << self.shift;
-            if region.contains(&self.settled) { self.settled..region.end } else { region }
-        })
-    }
-
-    /// The bytes that are settled in the region of the position.
-    #[must_use]
-    pub fn settled_part(&self) -> Range<u64> {
-        self.settled >> self.shift << self.shift..self.settled
+    /// The same from this offset on.
+    pub fn doubts_from(&self, at: u64) -> impl Iterator<Item = Range<u64>> + use<> {
+        let (shift, from) = (self.shift, at.max(self.settled));
+        let regions = self.doubted.regions().without(Regions::of(0..from >> shift));
+        regions.numbers().map(move |number| from.max(number << shift)..(number + 1) << shift)
     }
 
     /// Whether a mismatch proves nothing about the block at this offset, which lies in this extent.
@@ -318,16 +255,18 @@ impl Mark {
         mutant!(ClonedExtentExcused => let was_shared = false);
         let may_be_overwritten = extent.birth >= self.horizon && !was_shared;
         mutant!(OldExtentExcused => let may_be_overwritten = true);
-        let is_settled = self.settled_part().contains(&at);
-        may_be_overwritten && !is_settled && self.doubted.contains(at >> self.shift)
+
+        let Some(newest) = self.doubted.newest_in(at >> self.shift) else { return false };
+        mutant!(NewExtentExcused => let newest = Era::NEVER);
+        may_be_overwritten && extent.birth <= newest && at >= self.settled
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Corruption, Era, Mark, REGIONS, Regions, Written};
+    use super::{Corruption, Era, LAYERS, Mark, REGIONS, Regions, Written};
     use crate::format::BlockNo;
-    use crate::mutant::{Mutant, activate};
+    use proptest::collection::vec;
     use proptest::prelude::*;
 
     const REGION: u64 = 1 << 20;
@@ -338,22 +277,40 @@ mod tests {
 
     proptest! {
         #[test]
-        fn item_keeps_its_regions(first in 0..REGIONS, len in 1..200u64, settled in 0..REGIONS) {
-            let written = Regions::of(first..first + len);
-            prop_assert!(written.numbers().eq(first..REGIONS.min(first + len)));
+        fn item_keeps_its_regions(
+            writers in vec((0..REGIONS, 1..200u64, 0..6u32), 1..6), settled in 0..REGIONS,
+        ) {
+            let mut mark = Mark::new(20, Era(3));
+            for (first, len, newest) in writers {
+                let written = Regions::of(first..first + len);
+                prop_assert!(written.numbers().eq(first..REGIONS.min(first + len)));
 
-            let doubts = Mark { written, ..Mark::new(20, Era(3)) }.abandoned();
-            let settled = first * REGION..(first + settled) * REGION;
-            let mark = Mark { written, ..doubts.with_settled(&settled) };
-            prop_assert_eq!(Mark::parse(&mark.emit()), Ok(mark));
+                let left = mark.abandoned().settled_below(settled * REGION);
+                mark = Mark { written, newest_written: Era(newest), ..left };
+                prop_assert_eq!(Mark::parse(&mark.emit()), Ok(mark));
+            }
         }
 
         #[test]
-        fn larger_regions_lose_no_doubt(first in 0..REGIONS, len in 1..9u64) {
-            let regions = Regions::of(first..first + len);
-            let doubled = Mark::new(20, Era(0)).with_doubts(regions).doubled();
-            prop_assert!(regions.numbers().all(|number| doubled.excuses(number * REGION, born(0))));
+        fn layers_lose_no_doubt(doubts in vec((0..12u64, 1..5u64, 0..6u32), 1..7)) {
+            let mut mark = Mark::new(20, Era(0));
+            for &(first, len, newest) in &doubts {
+                mark = mark.with_doubts(Regions::of(first..first + len), Era(newest));
+            }
 
+            for number in 0..17 {
+                let own = doubts.iter().filter(|(at, len, _)| (*at..at + len).contains(&number));
+                let expected = own.map(|(.., newest)| Era(*newest)).max();
+                let found = mark.doubted.newest_in(number);
+                prop_assert!(found >= expected && found.is_some() == expected.is_some());
+                prop_assert!(found == expected || doubts.len() > LAYERS);
+                prop_assert!(mark.doubled().doubted.newest_in(number / 2) >= expected);
+            }
+        }
+
+        #[test]
+        fn whole_regions_have_both_halves(first in 0..REGIONS, len in 1..9u64) {
+            let regions = Regions::of(first..first + len);
             let whole = regions.doubled_if_both();
             let mut halves = whole.numbers().flat_map(|it| [2 * it, 2 * it + 1]);
             prop_assert!(halves.all(|number| regions.contains(number)));
@@ -361,56 +318,30 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_block_in_an_unsettled_doubt_is_excused() {
-        let mark = Mark::new(20, Era(5)).with_doubts(Regions::of(2..4));
-        let mark = mark.with_settled(&(2 * REGION..5 * REGION / 2));
+    fn only_a_block_of_the_writers_eras_in_an_unsettled_doubt_is_excused() {
+        let mark = Mark::new(20, Era(5)).with_doubts(Regions::of(2..4), Era(6));
+        let mark = mark.settled_below(5 * REGION / 2);
         assert!(mark.doubts().eq([5 * REGION / 2..3 * REGION, 3 * REGION..4 * REGION]));
 
-        assert!(mark.excuses(3 * REGION, born(5)));
-        assert!(!mark.excuses(3 * REGION, born(4)));
+        assert!((0..9).filter(|era| mark.excuses(3 * REGION, born(*era))).eq(5..=6));
         assert!(!mark.excuses(2 * REGION, born(5)));
-        assert!(mark.with_doubts(Regions::of(2..3)).excuses(2 * REGION, born(5)));
-        assert!(mark.with_settled(&(5 * REGION / 2..4 * REGION)).is_empty());
-    }
-
-    /// Three doubted regions, of which half of the second is settled.
-    fn half_settled() -> Mark {
-        let mark = Mark::new(20, Era(0)).with_doubts(Regions::of(2..5));
-        mark.with_settled(&(3 * REGION..7 * REGION / 2))
-    }
-
-    #[test]
-    fn settling_of_a_later_region_leaves_an_earlier_one_in_doubt() {
-        let mark = half_settled();
-        assert!(mark.excuses(2 * REGION, born(0)));
-        assert!(!mark.excuses(3 * REGION, born(0)));
-
-        let mut left = mark.with_settled(&(7 * REGION / 2..u64::MAX)).doubts();
-        assert_eq!(left.next(), Some(2 * REGION..3 * REGION));
-        assert_eq!(left.next(), None);
-    }
-
-    #[test]
-    fn growth_that_settles_a_doubt_caught() {
-        let keeps_doubt = || half_settled().doubled().excuses(2 * REGION, born(0));
-        assert!(keeps_doubt());
-        activate(Some(Mutant::GrowthSettlesDoubt));
-        let is_kept = keeps_doubt();
-        activate(None);
-        assert!(!is_kept);
+        assert!(mark.with_doubts(Regions::of(2..3), Era(5)).excuses(2 * REGION, born(5)));
+        assert!(mark.settled_below(4 * REGION).is_empty());
     }
 
     #[test]
     fn malformed_item_is_refused() {
-        let value = Mark::new(20, Era(0)).with_doubts(Regions::of(0..1)).emit();
-        assert_eq!(Mark::parse(&value[..16]), Err(Corruption::Bounds));
+        let value = Mark::new(20, Era(0)).with_doubts(Regions::of(0..1), Era(1)).emit();
+        assert_eq!(Mark::parse(&value[..32]), Err(Corruption::Bounds));
         for (at, byte, error) in [
             (0, 15, Corruption::Value),
             (0, 54, Corruption::Value),
             (1, 2, Corruption::Value),
             (2, 1, Corruption::Reserved),
             (8, 1, Corruption::Value),
-            (24, 0, Corruption::Value),
+            (24, 1, Corruption::Value),
+            (40, 0, Corruption::Value),
+            (48, 1, Corruption::Value),
         ] {
             let mut forged = value.clone();
             forged[at] = byte;

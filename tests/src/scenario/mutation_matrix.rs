@@ -144,7 +144,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         UnfinishedWriteTrusted | MergeIgnoresDoubt | CloneDropsDoubt => Script(marks::FAILED_WRITE),
         LostWriteUnmarked | ExposedLossCommitted => Script(marks::LOST_WRITE),
         SettlingPassesNewDoubt => Script(marks::SETTLING),
-        GrowthSettlesDoubt => Core("growth_that_settles_a_doubt_caught"),
+        NewerBlockUnmarked => Script(marks::NEW_EXTENT),
+        CopyLeavesDoubt | OlderCopyLeavesDoubt | RestFromOneRead => {
+            Script(marks::REDIRECTED_IN_DOUBT)
+        }
         SettledWhileRetained => Script(late_writes::failures::RETAINED_DOUBT),
         SingleOutlivesItem => Script(marks::SINGLES),
         PutLeavesNoTombstone => Core("put_without_tombstone_caught"),
@@ -229,10 +232,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         SweepBeforeAdds | HorizonFallsAtClosing => Script(snapshots::failures::QUEUE_STOPPED),
         SnapshotFillRenewed => Script(snapshots::failures::MANIFEST_LOST),
         CopyLosesChecksums => Script(clones::features::COPIED_CHECKSUMS),
+        StepCountsUnfinishedUnit => Script(clones::features::COPY_STOPPED),
         RedirectUsesReserve => Script(clones::features::FULL),
         StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
-        StepCountsUnfinishedUnit => Script(clones::features::COPY_STOPPED),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),
         ProjectMovesIntoLimit => Script(quotas::BORDERS),
         UncountedCredited => Script(quotas::ENABLED),
@@ -281,7 +284,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         EvictionEraNotLoaded | ReloadForgetsExposedFiles => Script(late_writes::OVERWRITE),
         SettledWhileExposed => Script(late_writes::settling::SETTLED),
         SettlingFillsVolume => Script(late_writes::settling::NO_ROOM),
-        SettledInOrder => Script(late_writes::settling::OUT_OF_ORDER),
+        RelocationKeepsChecksum | RelocationSumsOnlyCopy | NewExtentExcused => {
+            Script(late_writes::settling::RELOCATED)
+        }
+        DoubtsShareOneBound => Script(late_writes::settling::THREE_DEATHS),
         FileAtRestExposed => Script(late_writes::copies::AT_REST),
         EvictionsMerged | ExposedHeldForOthers => Script(late_writes::copies::TWO_EVICTIONS),
         RelocationUnreported => Script(late_writes::copies::CACHES),

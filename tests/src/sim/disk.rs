@@ -184,8 +184,8 @@ pub struct Disk {
     /// Landing and completion time of each host's last request, for runs without reordering.
     last: BTreeMap<HostId, (Time, Time)>,
     bad: BTreeSet<u64>,
-    /// The next read of this block returns a wrong bit.
-    misread: Option<u64>,
+    /// This block is read with a wrong bit, after so many right reads.
+    misread: Option<(u64, u32)>,
     /// The blocks that a script has spoiled: their former contents, and the noise.
     spoiled: BTreeMap<u64, (Rc<Block>, Rc<Block>)>,
     dead_paths: BTreeSet<HostId>,
@@ -703,9 +703,9 @@ impl Disk {
         };
     }
 
-    /// Makes the next read of a block return a wrong bit.
-    pub fn misread_once(&mut self, blkno: BlockNo) {
-        self.misread = Some(blkno.0);
+    /// Makes one read of a block return a wrong bit, after this many right ones.
+    pub fn misread_after(&mut self, blkno: BlockNo, reads: u32) {
+        self.misread = Some((blkno.0, reads));
     }
 
     /// From now on every request of the host fails, until its node is restarted.
@@ -953,8 +953,10 @@ impl Disk {
             injector.record(Fault::DiskTornRead);
         }
         let mut data = self.content(BlockNo(blkno)).clone();
-        if self.misread.take_if(|misread| *misread == blkno).is_some() {
-            data = self.flip_a_bit(data);
+        match self.misread.take_if(|(misread, _)| *misread == blkno) {
+            Some((_, 0)) => data = self.flip_a_bit(data),
+            Some((_, reads)) => self.misread = Some((blkno, reads - 1)),
+            None => {}
         }
         if injector.may_corrupt(blkno) {
             if injector.inject(Fault::DiskRotOnce) {

@@ -37,6 +37,8 @@ mod singles;
 mod splits;
 mod writes;
 
+pub(super) use settling::ReadUnits;
+
 use super::{Fs, OpAttempt};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::op::BlockSums;
@@ -134,7 +136,6 @@ pub(super) struct ChecksumTask {
     known: KnownBlocks,
     /// The last reading of the piece that is getting checksums.
     reading: Option<commands::Reading>,
-    detour: settling::Detour,
     /// The last two units that it has read in order to change them in part.
     known_rests: HistoryBuf<KnownRest, 2>,
     written_head: Option<WrittenHead>,

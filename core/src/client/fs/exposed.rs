@@ -234,17 +234,18 @@ impl OpAttempt<'_, '_, '_, '_> {
 
         let run = self.peek_new_blocks(end - start, usage)?;
         let patch = self.patch_run(ino, start, run.len(), Change::Fill(run.start()))?;
+        self.fs.changes.clear();
         self.apply_replacement(ino, &patch)?;
         self.cx.blocks.take(run);
         Ok(())
     }
 
-    /// Applies a patch that gives a file other blocks for the same contents.
+    /// Applies a patch that gives a file other blocks for the same contents, together with the
+    /// edits that are collected.
     fn apply_replacement(&mut self, ino: Ino, patch: &Patch) -> Result<(), Stop> {
         if !self.cx.blocks.has_room(patch.released()) {
             return Err(Wait::Durable.into());
         }
-        self.fs.changes.clear();
         self.put_patch(ino, patch);
         self.apply_invisible(Effect::Converts)?;
         self.cx.blocks.release(patch);
@@ -302,21 +303,6 @@ impl OpAttempt<'_, '_, '_, '_> {
             blocks.start = run.blocks.end;
         }
         Ok(None)
-    }
-
-    /// The end of the first run among these bytes of a file, unless a late write can change that.
-    pub(super) fn stable_run_end(
-        &mut self,
-        ino: Ino,
-        bytes: &Range<u64>,
-    ) -> Result<Option<u64>, Stop> {
-        let Some(exposure) = self.exposure(ino)? else { return Ok(Some(bytes.end)) };
-        let blocks = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
-        Ok(match self.next_run((ino, &exposure), &blocks)? {
-            None => Some(bytes.end),
-            Some(run) if run.risk == Risk::Unstable => None,
-            Some(run) => Some(bytes.end.min(run.blocks.end * BLOCK)),
-        })
     }
 
     /// Whether a late write can still change any of these few bytes of a file.

@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! * No byte below EOF is overwritten in place unless every state that a crash could leave marks
-//!   it, under a horizon that is no later than its birth.
+//!   it, for a range of births that includes its own.
 //! * The change that ends a write sets its checksums. A write that may have changed the device, and
 //!   ends without that change, leaves a doubt.
 //! * A region leaves a mark only in a change that follows the end of its writes. If one of those is
@@ -37,9 +37,10 @@ use crate::format::Ino;
 use crate::format::item::Inode;
 use crate::format::key::Key;
 use crate::format::marks::{Mark, SHIFT_DEFAULT};
+use crate::format::snapshots::Era;
 use crate::mutant;
 use core::ops::Range;
-use table::MarkedFile;
+use table::{Births, MarkedFile};
 
 /// A transfer in place whose checksums have yet to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -83,16 +84,17 @@ impl Fs<'_> {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// Marks these bytes of a file. Returns whether that is durable, so that they may be
-    /// overwritten in this attempt. The task has the file's write lock.
+    /// Marks these bytes of a file, whose blocks were born up to this era. Returns whether that is
+    /// durable, so that they may be overwritten in this attempt. The task has the write lock.
     pub(super) fn mark(
         &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
+        newest: Era,
     ) -> Result<bool, Stop> {
         let synced = self.edits_synced();
-        let horizon = self.cx.horizon;
-        if self.fs.marks.admits(ino, bytes, horizon, synced) {
+        let births = Births { horizon: self.cx.horizon, newest };
+        if self.fs.marks.admits(ino, bytes, births, synced) {
             return Ok(true);
         }
 
@@ -106,7 +108,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         if known.is_none() {
             self.fs.marks.recall(ino, &mut file, self.cx.now);
         }
-        file.add(bytes, inode.size, horizon, self.cx.now);
+
+        // So the blocks that this mount gives the file need no further sync.
+        let widened = Births { newest: newest.max(self.eras(None).birth()), ..births };
+        file.add(bytes, inode.size, widened, self.cx.now);
 
         if known.is_none() && self.cx.locks.is_writable(&index::lock_of_entry(ino)) {
             self.add_to_index(ino)?;
@@ -129,7 +134,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.queue_if_incomplete(ino, inode, &file.stored);
         }
         self.fs.marks.insert(ino, file);
-        Ok(self.fs.marks.admits(ino, bytes, horizon, synced))
+        Ok(self.fs.marks.admits(ino, bytes, births, synced))
     }
 
     /// Waits until these bytes of a file are durably marked.
@@ -137,8 +142,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         file: (Ino, &Inode),
         bytes: &Range<u64>,
+        newest: Era,
     ) -> Result<(), Stop> {
-        let is_durable = self.mark(file, bytes)?;
+        let is_durable = self.mark(file, bytes, newest)?;
         mutant!(WriteBeforeMark => let is_durable = true);
         if is_durable { Ok(()) } else { Err(Wait::Synced { data_only: false }.into()) }
     }

@@ -131,13 +131,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
 
         if self.cx.has_marks
-            && matches!(extent.mapping, Mapping::Data(_))
+            && let Mapping::Data(Written { birth, .. }) = extent.mapping
             && let inode = self.file(ino)?
             && bytes.start < inode.size
         {
             let count = bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK;
             let overwritten = bytes.start..bytes.end.min(inode.size);
-            let is_marked = self.mark((ino, &inode), &overwritten)?;
+            let is_marked = self.mark((ino, &inode), &overwritten, birth)?;
 
             let saves_wait = may_redirect == MayRedirect::IfListedOrUnmarked
                 && !is_marked
@@ -150,7 +150,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return self.redirect((ino, extent), bytes, usage);
             }
             if !is_marked {
-                self.await_mark((ino, &inode), &overwritten)?;
+                self.await_mark((ino, &inode), &overwritten, birth)?;
             }
         }
 
@@ -271,13 +271,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
     }
 
-    /// The patch that maps the new blocks, if the task's transfer was redirected.
+    /// The patch that maps the new blocks, if the task's transfer was redirected. If that has
+    /// copied bytes, this can replace the collected edits.
     pub(super) fn redirect_patch(&mut self, ino: Ino) -> Result<Option<Patch>, Stop> {
-        let Some(&Redirect { first, to, .. }) = self.fs.redirects.of(self.cx.op) else {
+        let Some(&Redirect { first, from, to, .. }) = self.fs.redirects.of(self.cx.op) else {
             return Ok(None);
         };
 
         let written = Written::new(to.start(), self.eras(None).birth());
+        if from.is_some() {
+            for edge in [first.0, first.0 + to.len() - 1] {
+                self.pass_doubt_to_copy(ino, FileBlock(edge), written.birth)?;
+            }
+        }
         self.patch_run(ino, first.0, to.len(), Change::Map(written)).map(Some)
     }
 

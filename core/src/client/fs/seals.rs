@@ -27,7 +27,7 @@
 //!   its write lock, and not while it is [retained](super::retained) or has
 //!   [unstable](super::exposed) blocks. So no evicted client can change a sealed file.
 
-use super::unsynced::{ALL_BLOCKS, Change, SYNC, Unsynced};
+use super::unsynced::{ALL_BLOCKS, SYNC, Unsynced, UnsyncedChange};
 use super::{OpAttempt, Stop};
 use crate::client::op::Reply;
 use crate::format::Ino;
@@ -119,14 +119,14 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Makes a file pending until all changes so far are durable.
     pub(super) fn note_pending(&mut self, ino: Ino) {
         self.fs.pending.forget(ino);
-        self.fs.pending.push(Change { ino, blocks: ALL_BLOCKS, edits: self.cx.items.edits() });
+        self.fs.pending.push(UnsyncedChange {
+            ino,
+            blocks: ALL_BLOCKS,
+            edits: self.cx.items.edits(),
+        });
     }
 
     fn pending(&mut self) -> &Pending {
-        if !self.fs.pending.is_empty() {
-            let synced = self.edits_synced();
-            self.fs.pending.forget_synced(synced);
-        }
-        &self.fs.pending
+        self.unsynced(|fs| &mut fs.pending)
     }
 }

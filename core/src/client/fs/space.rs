@@ -280,7 +280,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                     let is_rewritten = change == Change::Unwrite;
                     mutant!(UnwriteUnmarked => let is_rewritten = false);
                     if is_rewritten {
-                        self.await_mark((ino, &inode), &bytes)?;
+                        let newest = old.iter().map(|extent| extent.mapping.birth()).max();
+                        self.await_mark((ino, &inode), &bytes, newest.unwrap_or_default())?;
                         is_listed = self.was_listed_as_bad((ino, &inode), &bytes)?;
                     }
                     rests = self.rests((ino, &inode), &bytes)?;

@@ -9,7 +9,7 @@
 //! * A list is in the order of the changes.
 //! * Other clients and a reloaded mount need no list, because they begin after a commit.
 
-use super::{OpAttempt, Stop, Wait};
+use super::{Fs, OpAttempt, Stop, Wait};
 use crate::format::Ino;
 use core::ops::Range;
 use heapless::Vec;
@@ -21,7 +21,7 @@ pub(super) const ALL_BLOCKS: Range<u64> = 0..u64::MAX;
 
 /// A change that may not be durable yet.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct UnsyncedChange {
     pub(super) ino: Ino,
     pub(super) blocks: Range<u64>,
     /// The edit count that must become durable.
@@ -30,13 +30,9 @@ pub(super) struct Change {
 
 /// Up to `N` such changes. A further one waits for their sync.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced<const N: usize>(Vec<Change, N>);
+pub(super) struct Unsynced<const N: usize>(Vec<UnsyncedChange, N>);
 
 impl<const N: usize> Unsynced<N> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Whether a change concerns any of these blocks of a file.
     pub(super) fn has(&self, ino: Ino, blocks: &Range<u64>) -> bool {
         let overlaps = |it: &Range<u64>| it.start < blocks.end && blocks.start < it.end;
@@ -48,12 +44,15 @@ impl<const N: usize> Unsynced<N> {
         if self.0.len() + changes > N { Err(SYNC.into()) } else { Ok(()) }
     }
 
-    pub(super) fn push(&mut self, change: Change) {
+    pub(super) fn push(&mut self, change: UnsyncedChange) {
         self.0.push(change).expect("room was reserved in this attempt");
     }
 
     /// Removes the newest change if it meets this condition.
-    pub(super) fn pop_if(&mut self, is_wanted: impl FnOnce(&Change) -> bool) -> Option<Change> {
+    pub(super) fn pop_if(
+        &mut self,
+        is_wanted: impl FnOnce(&UnsyncedChange) -> bool,
+    ) -> Option<UnsyncedChange> {
         self.0.last().is_some_and(is_wanted).then(|| self.0.pop())?
     }
 
@@ -61,16 +60,23 @@ impl<const N: usize> Unsynced<N> {
     pub(super) fn forget(&mut self, ino: Ino) {
         self.0.retain(|change| change.ino != ino);
     }
-
-    /// Removes the changes up to this edit count.
-    pub(super) fn forget_synced(&mut self, synced: u64) {
-        if self.0.first().is_some_and(|oldest| oldest.edits <= synced) {
-            self.0.retain(|change| change.edits > synced);
-        }
-    }
 }
 
-impl OpAttempt<'_, '_, '_, '_> {
+impl<'m> OpAttempt<'_, '_, '_, 'm> {
+    /// One of the mount's lists, without the changes that have become durable.
+    pub(super) fn unsynced<const N: usize>(
+        &mut self,
+        select: impl for<'f> Fn(&'f mut Fs<'m>) -> &'f mut Unsynced<N>,
+    ) -> &Unsynced<N> {
+        if let Some(oldest) = select(self.fs).0.first().map(|change| change.edits)
+            && let synced = self.edits_synced()
+            && oldest <= synced
+        {
+            select(self.fs).0.retain(|change| change.edits > synced);
+        }
+        select(self.fs)
+    }
+
     /// Waits until the changes that preceded the task's first call of this are durable.
     pub(super) fn await_sync(&mut self) -> Result<(), Stop> {
         let edits = *self.task.sync.get_or_insert(self.cx.items.edits());

@@ -49,14 +49,17 @@ proptest! {
 
     #[test]
     fn runs_and_candidates_agree_with_single_blocks(
-        regions in vec(0u64..6, 0..6), settled in 0u64..12, size in 0u64..14 * LARGE,
-        block in 0u64..230, most in 1u64..230,
+        regions in vec((0u64..6, 0..3u32), 0..6), settled in 0u64..12,
+        size in 0u64..14 * LARGE, block in 0u64..230, most in 1u64..230, birth in 0..3u32,
     ) {
-        let doubted = regions.iter().fold(Regions::EMPTY, |all, at| all | Regions::of(*at..at + 1));
-        let mark = Mark { doubted, settled: settled * LARGE, ..Mark::new(17, Era(0)) };
-        let evictions = Evictions::one(Era(1));
+        let mut mark = Mark::new(17, Era(0));
+        for (number, newest) in regions {
+            mark = mark.with_doubts(Regions::of(number..number + 1), Era(newest));
+        }
+        mark.settled = settled * LARGE;
+        let evictions = Evictions::one(Era(3));
         let exposure = Exposure { evictions, horizon: Era(0), size, mark: Some(mark) };
-        let data = Written::exclusive(BlockNo(1000));
+        let data = Written::new(BlockNo(1000), Era(birth));
         let single = |block: u64| match block {
             _ if mark.excuses(block * BLOCK, data) => Risk::Unstable,
             _ if block == size / BLOCK && size % BLOCK > 0 => Risk::Exposed,
@@ -67,7 +70,9 @@ proptest! {
         prop_assert!((1..=most).contains(&len));
         prop_assert!((block..block + len).all(|block| single(block) == risk));
         let next = (block..300).find(|block| single(*block) != Risk::None);
-        prop_assert_eq!(exposure.next_candidate(block), next);
+        let candidate = exposure.next_candidate(block);
+        prop_assert!(candidate == next || birth > 0);
+        prop_assert!(next.is_none() || (Some(block)..=next).contains(&candidate));
     }
 
     #[test]

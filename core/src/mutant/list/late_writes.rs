@@ -37,8 +37,12 @@ macro_rules! with_late_write_mutants {
             SettledWhileExposed,
             /// Settling relocates a file's doubts although their copies leave little space.
             SettlingFillsVolume,
-            /// An unstable block that it may not copy keeps all later regions in doubt.
-            SettledInOrder,
+            /// A relocated block leaves its doubt with a checksum that may be outdated.
+            RelocationKeepsChecksum,
+            /// Its unit gets the sum of the copied blocks alone.
+            RelocationSumsOnlyCopy,
+            /// A further failure puts the relocated blocks of all regions in doubt again.
+            DoubtsShareOneBound,
             /// Exposed blocks are cloned, moved or sealed.
             ExposedPassedOn,
             /// A snapshot has exposed blocks.

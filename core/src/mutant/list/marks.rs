@@ -82,8 +82,16 @@ macro_rules! with_mark_mutants {
             ExposedLossCommitted,
             /// A new doubt does not reset the position of settling.
             SettlingPassesNewDoubt,
-            /// When the regions double, that position comes to cover an earlier doubt.
-            GrowthSettlesDoubt,
+            /// A doubt excuses a block that is newer than all that its writer has overwritten.
+            NewExtentExcused,
+            /// A block is overwritten although it is newer than the durable mark admits.
+            NewerBlockUnmarked,
+            /// A redirect copies bytes in doubt to a block that is too new for that doubt.
+            CopyLeavesDoubt,
+            /// Or to one that is too old for it.
+            OlderCopyLeavesDoubt,
+            /// In a doubt, one read gives the checksum of what stays of a unit.
+            RestFromOneRead,
             /// A file is settled while an evicted client may still write it.
             SettledWhileRetained,
         }

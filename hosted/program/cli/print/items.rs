@@ -278,12 +278,13 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
             json!({ "ino": ino.0, "first_unit": first, "checksums": count })
         }
         ItemKey::Mark(ino) => {
-            let Mark { shift, horizon, has_clones, settled, written, doubted } =
+            let Mark { shift, horizon, has_clones, settled, written, newest_written, doubted } =
                 Mark::parse(bytes)?;
             json!({
                 "ino": ino.0, "region_bytes": 1u64 << shift, "horizon": horizon.0,
                 "has_clones": has_clones, "written": written.numbers().count(),
-                "doubted": doubted.numbers().count(), "settled": settled,
+                "newest_written": newest_written.0, "doubted": doubted.regions().numbers().count(),
+                "newest_doubted": doubted.newest().0, "settled": settled,
             })
         }
         ItemKey::Extent { ino, last } => {

@@ -9,7 +9,7 @@ use super::checksums::pair::Step::{
 };
 use super::checksums::pair::{ADD, Pair, Step, checksum_op};
 use super::journals::stage::{OTHER, WRITER, pair};
-use super::offline::agent::{BLOCK, blocks, read_op, write_op};
+use super::offline::agent::{BLOCK, MIB, blocks, read_op, write_op};
 use super::offline::crashes::waits;
 use super::{freezes, snapshots};
 use crate::check::Violation;
@@ -462,6 +462,69 @@ fn cloned_extent() -> Result<(), Violation> {
     pair.cannot_read(BLOCK)
 }
 
+/// An overwrite of a block fails that is newer than all for which its region was marked.
+pub const NEW_EXTENT: Script =
+    Script { name: "a newer block is overwritten under a mark", run: new_extent };
+
+fn new_extent() -> Result<(), Violation> {
+    let mut pair = files(plan(), Unit::Small, SIZE)?;
+    let snapshot = snapshots::create(&mut pair.stage, "first")?;
+    pair.run(&[Write(0, BLOCK), Commit])?;
+    snapshots::delete(&mut pair.stage, &snapshot)?;
+    pair.stage.wait(SECOND * 10)?;
+
+    let old_block = pair.blkno(BLOCK)?;
+    let id = pair.begin_overwrite(BLOCK, BLOCK);
+    end(&mut pair.stage.world, WRITER, id)?;
+    let is_in_place = pair.blkno(BLOCK)? == old_block;
+    pair.stage.require("the old block is marked", is_in_place)?;
+
+    pair.fail_overwrite(0, BLOCK)?;
+    pair.compare()?;
+    pair.settle()
+}
+
+/// A redirect takes a unit's only block in doubt, whose checksum is outdated. It copies some bytes
+/// of that block, or reads the unit's other blocks, once with a wrong bit.
+pub const REDIRECTED_IN_DOUBT: Script =
+    Script { name: "a block in doubt is redirected", run: redirected_in_doubt };
+
+fn redirected_in_doubt() -> Result<(), Violation> {
+    for unit in UNITS {
+        let mut pair = files(plan(), unit, 904)?;
+        pair.fail_overwrite(0, 904)?;
+        snapshots::create(&mut pair.stage, "first")?;
+        pair.run(&[Write(904, 9)])?;
+        pair.compare()?;
+        pair.settle()?;
+    }
+
+    // The copy of a cloned block is older than its original, once the snapshot is gone.
+    let mut pair = files(plan(), Unit::Small, 904)?;
+    let snapshot = snapshots::create(&mut pair.stage, "first")?;
+    pair.run(&[Write(0, 904), Commit])?;
+    pair.fail_overwrite(0, 904)?;
+    pair.run(&[Swap, Share(0, 904, 0), Swap])?;
+    snapshots::delete(&mut pair.stage, &snapshot)?;
+    pair.stage.wait(SECOND * 10)?;
+    pair.run(&[Write(904, 9)])?;
+    pair.compare()?;
+
+    let mut pair = files(plan(), Unit::Large, 2 * BLOCK)?;
+    snapshots::create(&mut pair.stage, "first")?;
+    pair.run(&[Write(0, BLOCK), Commit])?;
+    pair.fail_overwrite(0, BLOCK)?;
+    snapshots::create(&mut pair.stage, "second")?;
+
+    let [doubted, other] = [pair.blkno(0)?, pair.blkno(BLOCK)?];
+    pair.drop_copy(doubted);
+    pair.drop_copy(other);
+    pair.stage.world.disk_mut().misread_after(other, 1);
+    pair.run(&[Write(0, BLOCK)])?;
+    pair.compare()?;
+    pair.settle()
+}
+
 /// A listed block is healed. A later overwrite of it ends without its sums.
 pub const HEALED: Script = Script { name: "a healed block is overwritten again", run: healed };
 
@@ -665,7 +728,6 @@ fn lost_write() -> Result<(), Violation> {
 pub const SETTLING: Script = Script { name: "a doubt arises behind settling", run: settling };
 
 fn settling() -> Result<(), Violation> {
-    const MIB: u64 = 1 << 20;
     let plan = plan().each_mount(|it| it.region_shift = Some(SHIFT_DEFAULT));
     let mut pair = files(plan, Unit::Small, 9 * MIB)?;
     pair.run(&[Write(0, LARGE)])?;

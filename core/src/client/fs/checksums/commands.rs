@@ -304,20 +304,27 @@ impl OpAttempt<'_, '_, '_, '_> {
         loop {
             self.read_piece(file, piece)?;
             mutant!(AddedFromOneRead => return Ok(()));
-
-            let state = &mut self.task.checksums;
-            let digest = crc32c::update(0, state.sums.as_bytes());
-            let before = state.reading.filter(|reading| reading.at == piece.bytes.start);
-            if before.is_some_and(|reading| reading.digest == digest) {
+            if self.is_read_confirmed(piece)? {
                 return Ok(());
             }
-
-            let reads = before.map_or(1, |reading| reading.reads + 1);
-            if reads == READS_MAX {
-                return Err(OpError::Io.into());
-            }
-            state.reading = Some(Reading { at: piece.bytes.start, reads, digest });
-            state.piece_read = None;
         }
+    }
+
+    /// Whether the last read of a piece agrees with the one before. If not, the task forgets it.
+    pub(super) fn is_read_confirmed(&mut self, piece: &Piece) -> Result<bool, Stop> {
+        let state = &mut self.task.checksums;
+        let digest = crc32c::update(0, state.sums.as_bytes());
+        let before = state.reading.filter(|reading| reading.at == piece.bytes.start);
+        if before.is_some_and(|reading| reading.digest == digest) {
+            return Ok(true);
+        }
+
+        let reads = before.map_or(1, |reading| reading.reads + 1);
+        if reads == READS_MAX {
+            return Err(OpError::Io.into());
+        }
+        state.reading = Some(Reading { at: piece.bytes.start, reads, digest });
+        state.piece_read = None;
+        Ok(false)
     }
 }

@@ -8,7 +8,8 @@
 //!
 //! # Invariants
 //!
-//! * The sum of a rest comes from bytes that have matched the unit's checksum, or are in doubt.
+//! * The sum of a rest comes from bytes that have matched the unit's checksum. In a doubt it may
+//!   come from two equal reads, because the change can take the unit's last doubted block.
 //! * A change of a part of a corrupt or unreadable unit fails before it has changed that unit.
 //! * A write of a whole corrupt unit can need several transfers. The unit mismatches until the
 //!   last.
@@ -119,7 +120,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let within = (without.start - counted.start) as u32..(without.end - counted.start) as u32;
         let piece = self.map_piece((ino, inode), unit, counted.clone())?;
         let piece = Piece { copies: Copies::Used, singled_out: Some(within), ..piece };
-        let is_sound = self.verify_piece((ino, inode), &piece)? == CorruptUnits::default();
+        let is_sound = self.read_unit((ino, inode), &piece, checksum)?;
         mutant!(RestUnverified => let is_sound = true);
         let is_replaced_whole = matches!(purpose, Purpose::Overwrite(request)
             if overlap(request, counted.clone()) == counted);
@@ -137,6 +138,25 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.split((ino, inode), (number, checksum), &without)?;
         }
         Ok(Some(rest))
+    }
+
+    /// Reads a piece of one unit that has this checksum. Returns whether its sums can be used.
+    fn read_unit(
+        &mut self,
+        file: (Ino, &Inode),
+        piece: &Piece,
+        checksum: u32,
+    ) -> Result<bool, Stop> {
+        let number = piece.bytes.start / piece.unit.bytes();
+        let first = FileBlock(piece.bytes.start / BLOCK);
+        while self.verify_piece(file, piece)? == CorruptUnits::default() {
+            let matches = piece.unit.combine(number, first, &self.task.checksums.sums) == checksum;
+            mutant!(RestFromOneRead => let matches = true);
+            if matches || self.is_read_confirmed(piece)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Prepares the checksums of a transfer that replaces data among these bytes. It is a part of

@@ -1,22 +1,22 @@
 //! Settling, which ends the [doubts](crate::client::fs::marks) of a file by reading them.
 //!
-//! The task has the file's exclusive claim and its write lock.
+//! A [relocation](crate::client::fs::exposed::relocation) settles the units that it copies, by the
+//! same rules. In both cases the task has the file's exclusive claim and its write lock.
 //!
 //! # Invariants
 //!
 //! * A unit that matches keeps its checksum. So does one whose mismatch is not excused.
-//! * Any other unit gets the sum of two equal reads, which have followed a sync.
+//! * Any other unit gets the sum of two equal reads. Those have followed a sync, or are copied.
 //! * No byte is settled while an evicted client can change it. The doubt is all that tells an
 //!   [exposed](crate::client::fs::exposed) block from others. So unstable blocks are relocated
-//!   first, but only if the copies of all the file's doubts fit easily.
-//! * Where such a block stays, settling goes on with a region that has none, so it comes to an end.
-//!   The part that it has settled of the region that it leaves is in doubt again.
+//!   first, for as long as that leaves ample space.
 //! * A mismatch ends the settling of a file whose bad data is not all listed. It may be one of
 //!   those ranges, or a sound overwrite, so the operator has to decide.
-//! * The position within a region is part of the mark, so a new doubt resets it.
+//! * The position is part of the mark, so a new doubt resets it.
 
 use super::commands::{ADDED_WEIGHT, PIECES_MAX};
-use super::pieces::{CorruptUnits, Piece};
+use super::items::overlap;
+use super::pieces::Piece;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{Fs, OpAttempt, Stop};
 use crate::client::op::OpError;
@@ -26,7 +26,6 @@ use crate::format::checksums::Unit;
 use crate::format::exposure::Risk;
 use crate::format::item::{Inode, Mapping};
 use crate::format::key::FileBlock;
-use crate::format::marks::Mark;
 use crate::mutant;
 use core::ops::Range;
 
@@ -35,23 +34,35 @@ const RELOCATED_AHEAD: u64 = (PIECES_MAX / ADDED_WEIGHT) as u64 * PIECE_BYTES;
 /// No program waits for those copies, so they leave one block in this many available.
 const AVAILABLE_SHARE: u64 = 4;
 
-/// The state of a task that has met an unstable block.
-#[derive(Debug, Default)]
-pub(super) struct Detour {
-    /// The search for a stable doubt has passed the bytes below this offset. If it lies in a
-    /// doubt, that is stable up to there.
-    searched: u64,
-    /// The start of the doubt that it has found, until the mark's position is there.
-    found: Option<u64>,
+/// What becomes of the checksums of units that were read.
+#[derive(Debug)]
+pub(in crate::client::fs) struct Decision {
+    /// For each unit, whether it gets the sum of what was read.
+    replaced: [bool; (PIECE_BYTES / BLOCK) as usize],
+    /// The first unit that must stay in doubt, because the operator has to decide.
+    pub(in crate::client::fs) undecided: Option<u64>,
 }
 
-/// Whether a late write can change the first piece of a doubt.
+/// Whole units of at most one piece, and the sums that their blocks were found to have.
 #[derive(Debug, Clone, Copy)]
-enum Stability {
-    Stable,
-    /// It can, until the next operation has the piece relocated.
-    Deferred,
-    Unstable,
+pub(in crate::client::fs) struct ReadUnits<'s> {
+    pub(in crate::client::fs) unit: Unit,
+    pub(in crate::client::fs) first: FileBlock,
+    pub(in crate::client::fs) sums: &'s [u32],
+}
+
+impl<'s> ReadUnits<'s> {
+    fn of(piece: &Piece, sums: &'s [u32]) -> ReadUnits<'s> {
+        ReadUnits { unit: piece.unit, first: FileBlock(piece.bytes.start / BLOCK), sums }
+    }
+
+    fn numbers(&self) -> Range<u64> {
+        self.unit.touched(&(self.first.0 * BLOCK..(self.first.0 + self.sums.len() as u64) * BLOCK))
+    }
+
+    fn checksum(&self, number: u64) -> u32 {
+        self.unit.combine(number, self.first, self.sums)
+    }
 }
 
 impl Fs<'_> {
@@ -60,7 +71,10 @@ impl Fs<'_> {
         self.checksums.settled.pop_front()
     }
 
-    fn note_settled(&mut self, news: Settled) {
+    pub(in crate::client::fs) fn note_settled(&mut self, news: Settled) {
+        if news.units == 0 {
+            return;
+        }
         let all = &mut self.checksums.settled;
         match all.iter_mut().find(|known| known.ino == news.ino) {
             Some(known) => {
@@ -83,73 +97,28 @@ impl OpAttempt<'_, '_, '_, '_> {
             if is_retained {
                 return Err(OpError::Busy.into());
             }
-            let Some(doubt) = self.next_doubt(ino, &mark)? else { return Ok(false) };
 
-            let may_copy = self.has_space_to_copy(inode, &mark);
-            match self.await_stable_piece(ino, &doubt, may_copy)? {
-                Stability::Stable => {
-                    self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
-                    self.task.checksums.detour.found = None;
-                }
-                Stability::Deferred => return Ok(false),
-                Stability::Unstable => {
-                    let found = self.find_stable_doubt(ino, &mark)?.ok_or(OpError::Busy)?;
-                    self.task.checksums.detour.found = Some(found);
-                }
+            let doubt = mark.doubts().next().expect("it has doubts");
+            if self.task.checksums.pieces >= PIECES_MAX || !self.await_stable_piece(ino, &doubt)? {
+                return Ok(false);
             }
+            self.task.checksums.pieces += self.settle_start_of(ino, inode, &doubt)?;
         }
         Ok(true)
     }
 
-    /// The doubt to go on with, unless that is left to the next operation.
-    fn next_doubt(&mut self, ino: Ino, mark: &Mark) -> Result<Option<Range<u64>>, Stop> {
-        if self.task.checksums.pieces >= PIECES_MAX {
-            return Ok(None);
-        }
-        // After the fence, a piece that cannot be read must not hold up the regions before it.
-        if self.exposure(ino)?.is_none() {
-            return Ok(mark.doubts().next());
-        }
-
-        // A task's waits for relocations only move forward, so only a new one starts over.
-        let state = &self.task.checksums;
-        let position = state.detour.found.unwrap_or(mark.settled);
-        let first = || mark.doubts().next().filter(|_| state.pieces == 0);
-        Ok(mark.doubts_from(position).next().or_else(first))
-    }
-
-    /// The start of a doubt without an unstable block, among those that the task has not searched.
-    fn find_stable_doubt(&mut self, ino: Ino, mark: &Mark) -> Result<Option<u64>, Stop> {
-        mutant!(SettledInOrder => return Ok(None));
-        while let searched = self.task.checksums.detour.searched
-            && let Some(doubt) = mark.doubts_from(searched).next()
-        {
-            let stable_end = self.stable_run_end(ino, &(searched.max(doubt.start)..doubt.end))?;
-            self.task.checksums.detour.searched = stable_end.unwrap_or(doubt.end);
-            if stable_end == Some(doubt.end) {
-                return Ok(Some(doubt.start));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Whether copies of all the doubts of a file would leave ample space.
-    fn has_space_to_copy(&self, inode: &Inode, mark: &Mark) -> bool {
+    /// Whether the copies of one operation would leave ample space.
+    fn has_space_to_copy(&self) -> bool {
         mutant!(SettlingFillsVolume => return true);
-        let in_file = |doubt: Range<u64>| doubt.end.min(inode.size).saturating_sub(doubt.start);
-        let blocks = mark.doubts().map(in_file).sum::<u64>().div_ceil(BLOCK).min(inode.blocks());
         let volume = &self.cx.volume;
-        volume.blocks_available >= blocks + volume.blocks / AVAILABLE_SHARE
+        volume.blocks_available >= RELOCATED_AHEAD / BLOCK + volume.blocks / AVAILABLE_SHARE
     }
 
-    /// Has the unstable blocks at the start of a doubt relocated, if the task may copy them.
-    fn await_stable_piece(
-        &mut self,
-        ino: Ino,
-        doubt: &Range<u64>,
-        may_copy: bool,
-    ) -> Result<Stability, Stop> {
-        mutant!(SettledWhileExposed => return Ok(Stability::Stable));
+    /// Waits until no late write can change the first piece of a doubt. Returns false if that is
+    /// left to the next operation.
+    fn await_stable_piece(&mut self, ino: Ino, doubt: &Range<u64>) -> Result<bool, Stop> {
+        mutant!(SettledWhileExposed => return Ok(true));
+        let may_copy = self.has_space_to_copy();
 
         // The wait gives up the claim, and the task's sync would not cover the writes meanwhile.
         let may_wait = self.task.sync.is_none();
@@ -162,11 +131,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
         }
 
-        Ok(match self.is_unstable(ino, &first_piece(doubt))? {
-            false => Stability::Stable,
-            true if may_copy && !may_wait => Stability::Deferred,
-            true => Stability::Unstable,
-        })
+        match self.is_unstable(ino, &first_piece(doubt))? {
+            false => Ok(true),
+            true if may_copy && !may_wait => Ok(false),
+            true => Err(OpError::Busy.into()),
+        }
     }
 
     /// Settles the first bytes of a doubt, and returns the weight of that work.
@@ -181,7 +150,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let has_nothing_to_check = unit.is_none() && self.exposure(ino)?.is_none();
         let Some(extent) = extent.filter(|_| !has_nothing_to_check) else {
             self.fs.changes.clear();
-            return self.end_doubts(ino, doubt.start..u64::MAX).map(|()| 1);
+            return self.settle_below(ino, u64::MAX).map(|()| 1);
         };
 
         // The position advances by whole large units.
@@ -191,12 +160,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         if first_data >= doubt.start + Unit::Large.bytes() {
             self.fs.changes.clear();
-            return self.end_doubts(ino, doubt.start..first_data).map(|()| 1);
+            return self.settle_below(ino, first_data).map(|()| 1);
         }
 
         let Some(unit) = unit else {
             self.fs.changes.clear();
-            return self.end_doubts(ino, first_piece(doubt)).map(|()| 1);
+            return self.settle_below(ino, first_piece(doubt).end).map(|()| 1);
         };
 
         let piece = self.map_whole_large_units((ino, inode), unit, doubt.clone())?;
@@ -204,61 +173,79 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn settle_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
-        let units = piece.unit.touched(&piece.bytes);
         self.await_own_writes(ino, inode)?;
         self.read_piece((ino, inode), piece)?;
 
-        let mut replaced = self.units_to_replace(ino, piece)?;
-        if replaced != CorruptUnits::default() {
-            self.read_until_confirmed((ino, inode), piece)?;
-            replaced = self.units_to_replace(ino, piece)?;
-        }
-
-        let first = FileBlock(piece.bytes.start / BLOCK);
         let sums = self.task.checksums.sums.clone();
-        let mut news = Settled { ino, units: 0, start: u64::MAX, end: 0 };
-        self.fs.changes.clear();
-        self.put_checksums(ino, &units, false, |number, stored| {
-            let (byte, bit) = piece.bit(number);
-            if replaced[byte] & bit == 0 {
-                return stored;
-            }
-            news.units += 1;
-            news.start = news.start.min(number * piece.unit.bytes());
-            news.end = (number + 1) * piece.unit.bytes();
-            Some(piece.unit.combine(number, first, &sums))
-        })?;
-
-        let end = piece.bytes.end.next_multiple_of(Unit::Large.bytes());
-        self.end_doubts(ino, piece.bytes.start..end)?;
-        if news.units > 0 {
-            self.fs.note_settled(news);
+        if self.decide_units((ino, inode), ReadUnits::of(piece, &sums))?.replaced.contains(&true) {
+            self.read_until_confirmed((ino, inode), piece)?;
         }
+
+        let sums = self.task.checksums.sums.clone();
+        let read = ReadUnits::of(piece, &sums);
+        let decision = self.decide_units((ino, inode), read)?;
+        if decision.undecided.is_some() {
+            return Err(OpError::Busy.into());
+        }
+
+        let news = self.plan_settled_checksums(ino, read, &decision)?;
+        self.settle_below(ino, piece.bytes.end.next_multiple_of(Unit::Large.bytes()))?;
+        self.fs.note_settled(news);
         Ok(())
     }
 
-    /// The units of a piece that its last reading does not match, and that are in doubt.
-    fn units_to_replace(&mut self, ino: Ino, piece: &Piece) -> Result<CorruptUnits, Stop> {
-        let units = piece.unit.touched(&piece.bytes);
-        let first = FileBlock(piece.bytes.start / BLOCK);
-        let loaded = self.load_checksums(ino, &units)?;
+    /// Begins a change that replaces the checksums of these units as decided, and describes it.
+    pub(in crate::client::fs) fn plan_settled_checksums(
+        &mut self,
+        ino: Ino,
+        read: ReadUnits<'_>,
+        Decision { replaced, undecided }: &Decision,
+    ) -> Result<Settled, Stop> {
+        assert!(undecided.is_none(), "such a unit stays in doubt");
+        let mut news = Settled { ino, units: 0, start: u64::MAX, end: 0 };
+        self.fs.changes.clear();
+        if !replaced.contains(&true) {
+            return Ok(news);
+        }
 
-        let mut replaced = CorruptUnits::default();
-        for number in units.filter(|number| piece.data_bytes(*number) > 0) {
-            let sum = piece.unit.combine(number, first, &self.task.checksums.sums);
-            let span = piece.unit.span(number..number + 1);
-            if loaded.get(number).is_none_or(|stored| stored == sum) {
+        let numbers = read.numbers();
+        self.put_checksums(ino, &numbers, false, |number, stored| {
+            if !replaced[(number - numbers.start) as usize] {
+                return stored;
+            }
+            news.units += 1;
+            news.start = news.start.min(number * read.unit.bytes());
+            news.end = (number + 1) * read.unit.bytes();
+            Some(read.checksum(number))
+        })?;
+        Ok(news)
+    }
+
+    /// Finds the units that do not match what was read, and are in doubt.
+    pub(in crate::client::fs) fn decide_units(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        read: ReadUnits<'_>,
+    ) -> Result<Decision, Stop> {
+        let loaded = self.load_checksums(ino, &read.numbers())?;
+        let mut decision = Decision { replaced: [false; _], undecided: None };
+        for (index, number) in read.numbers().enumerate() {
+            if loaded.get(number).is_none_or(|stored| stored == read.checksum(number)) {
                 continue;
             }
-            if self.is_excused(ino, &span)? {
-                let (byte, bit) = piece.bit(number);
-                replaced[byte] |= bit;
-            } else if self.is_in_doubt(ino, &span)? && self.has_unlisted_bad_data(ino) {
+
+            let counted = overlap(&read.unit.span(number..number + 1), 0..inode.size);
+            if counted.is_empty() {
+                continue;
+            }
+            if self.is_excused(ino, &counted)? {
+                decision.replaced[index] = true;
+            } else if self.is_in_doubt(ino, &counted)? && self.has_unlisted_bad_data(ino) {
                 mutant!(SettledDespiteUnlistedData => continue);
-                return Err(OpError::Busy.into());
+                decision.undecided.get_or_insert(number);
             }
         }
-        Ok(replaced)
+        Ok(decision)
     }
 
     /// The first piece of these bytes that ends with a large unit, or with the file.

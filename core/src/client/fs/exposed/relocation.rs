@@ -10,28 +10,32 @@
 //! # Invariants
 //!
 //! * One task runs at a time, and copies at most three pieces.
-//! * It changes no inode and no checksum. So the leader must hear of it as of an
+//! * It changes no inode. So the leader must hear of it as of an
 //!   [unversioned write](crate::client::fs::unchanged).
+//! * A copy is too new for the doubt of its original. So the change that maps it also settles its
+//!   units, for which the copier reads their other blocks too.
 //! * Data that is listed as bad is listed at its new place. Withheld and unreadable blocks stay.
 //! * It leaves some space, so that a backup of a large file does not stop the writers of others.
 //! * It has no claim while it waits for a lock, whose revoke may wait for a write-back.
 
-use super::copier::{Copied, Copier};
+use super::copier::{Copied, Copier, Source};
 use super::requests::{Requests, Wanted};
 use super::unsynced_relocations::UnsyncedRelocations;
 use super::{PIECE_BLOCKS, Run, SMALL_PIECE_BLOCKS};
 use crate::arena::{Arena, ArenaFull};
+use crate::client::fs::checksums::ReadUnits;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::DataUse;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
 use crate::client::fs::{Fs, OpAttempt, Stop, Wait};
-use crate::client::op::OpError;
+use crate::client::op::{BlockSums, OpError};
 use crate::format::Ino;
 use crate::format::bad_data::Fault;
 use crate::format::checksums::Unit;
 use crate::format::exposure::Risk;
-use crate::format::item::{FileKind, Inode};
+use crate::format::extent::Extent;
+use crate::format::item::{FileKind, Inode, Mapping};
 use crate::format::key::{FileBlock, ItemKey, Key};
 use crate::format::snapshots::Era;
 use crate::format::wire::message::PassRecord;
@@ -106,11 +110,33 @@ pub(in crate::client) enum Outcome {
 pub(in crate::client::fs) struct RelocationTask {
     /// The blocks that are left.
     blocks: Option<Range<u64>>,
-    /// The blocks that the copier has.
-    copying: Option<Range<u64>>,
-    /// A unit ahead with a block that cannot be read. It stays whole, for one write to replace.
-    unreadable: Option<Range<u64>>,
+    copying: Option<Copying>,
+    /// A unit ahead that cannot be read or settled. It stays whole, for one write to replace.
+    staying: Option<Range<u64>>,
     has_failed: bool,
+}
+
+/// A copy that is not mapped yet.
+#[derive(Debug, Clone)]
+struct Copying {
+    blocks: Range<u64>,
+    /// The file's unit, if the blocks are in doubt.
+    doubted_unit: Option<Unit>,
+    /// The copier has been given the blocks of their units that are before this one.
+    read_below: u64,
+}
+
+impl Copying {
+    /// The blocks of the units that it settles, or else its own.
+    fn widened(&self) -> Range<u64> {
+        whole_units(&self.blocks, self.doubted_unit)
+    }
+}
+
+/// The blocks of the units that have any of these. Without checksums, a unit is a block.
+fn whole_units(blocks: &Range<u64>, unit: Option<Unit>) -> Range<u64> {
+    let len = unit.map_or(1, Unit::blocks);
+    blocks.start - blocks.start % len..blocks.end.next_multiple_of(len)
 }
 
 /// The relocations of a mount.
@@ -229,8 +255,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         if run.risk == Risk::None {
             return Ok(end);
         }
-        let unreadable = self.task.relocation().unreadable.clone();
-        match unreadable.filter(|unit| unit.start < end && start < unit.end) {
+        end = end.min((start + 1).next_multiple_of(PIECE_BLOCKS));
+        let staying = self.task.relocation().staying.clone();
+        match staying.filter(|unit| unit.start < end && start < unit.end) {
             Some(unit) if unit.start <= start => return Ok(unit.end.min(end)),
             Some(unit) => end = unit.start,
             None => {}
@@ -254,29 +281,35 @@ impl OpAttempt<'_, '_, '_, '_> {
         if run.risk == Risk::Unstable {
             self.await_list_for_relocation()?;
         }
+        let inode = self.file(ino)?;
         self.await_admission(Effect::Converts)?;
         self.redirect((ino, &run.extent), start * BLOCK..end * BLOCK, DataUse::Growth)?;
 
         let to = self.fs.redirects.target(self.cx.op).expect("it has begun");
         let first = run.extent.mapping.blkno().expect("exposed blocks are on the device");
-        self.fs.relocations.copier.begin(first.plus(start - run.extent.first().0), to);
-        self.task.relocation().copying = Some(start..start + to.len());
+        let blocks = Extent::new(first.plus(start - run.extent.first().0), to.len());
+        let from = Source { first: FileBlock(start), blocks, size: inode.size };
+        self.fs.relocations.copier.begin_copy(from, to.start());
+
+        let doubted_unit = inode.checksums.active_unit().filter(|_| run.risk == Risk::Unstable);
+        mutant!(RelocationKeepsChecksum => let doubted_unit = None);
+        let copying = Copying { blocks: start..start + to.len(), doubted_unit, read_below: 0 };
+        self.task.relocation().copying = Some(copying);
         Err(Wait::Copy.into())
     }
 
     /// Maps the blocks of the task's copy, if it has one.
     fn finish_copy(&mut self, ino: Ino) -> Result<(), Stop> {
-        let Some(blocks) = self.task.relocation().copying.clone() else { return Ok(()) };
+        let Some(copying) = self.task.relocation().copying.clone() else { return Ok(()) };
+        let inode = self.file(ino)?;
         match self.fs.relocations.copier.outcome().ok_or(Wait::Copy)? {
-            Copied::All => self.map_copy(ino, &blocks)?,
-            Copied::Unreadable(index) => {
-                let block = blocks.start + index;
-                let len = self.file(ino)?.checksums.active_unit().map_or(1, Unit::blocks);
-                let first = block - block % len;
+            Copied::All => {
+                self.read_rest_of_units((ino, &inode), &copying)?;
+                self.settle_and_map_copy((ino, &inode), &copying)?;
+            }
+            Copied::Unreadable(FileBlock(block)) => {
                 self.note_bad_data(ino, block * BLOCK..(block + 1) * BLOCK, Fault::Unreadable)?;
-                self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
-                let state = self.task.relocation();
-                (state.unreadable, state.has_failed) = (Some(first..first + len), true);
+                self.give_up_copy(whole_units(&(block..block + 1), inode.checksums.active_unit()));
             }
             Copied::Failed => return Err(OpError::Io.into()),
         }
@@ -285,12 +318,70 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
+    /// Drops the task's copy, because these blocks must stay.
+    fn give_up_copy(&mut self, staying: Range<u64>) {
+        self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
+        let state = self.task.relocation();
+        state.staying = Some(staying);
+        state.has_failed = true;
+    }
+
+    /// Waits until the copier has the sums of all data in the units that a copy settles.
+    fn read_rest_of_units(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        copying: &Copying,
+    ) -> Result<(), Stop> {
+        mutant!(RelocationSumsOnlyCopy => return Ok(()));
+        let widened = copying.widened();
+        for side in [widened.start..copying.blocks.start, copying.blocks.end..widened.end] {
+            let mut at = side.start.max(copying.read_below);
+            while at < side.end {
+                let (mapping, len) = self.run_at(ino, at, side.end - at)?;
+                if let Some(Mapping::Data(data)) = mapping {
+                    let blocks = Extent::new(data.at, len);
+                    let from = Source { first: FileBlock(at), blocks, size: inode.size };
+                    self.fs.relocations.copier.begin_reading(from);
+                    self.task.relocation().copying =
+                        Some(Copying { read_below: at + len, ..copying.clone() });
+                    return Err(Wait::Copy.into());
+                }
+                at += len;
+            }
+        }
+        Ok(())
+    }
+
+    /// Maps a copy, with the checksums that its units need.
+    fn settle_and_map_copy(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        copying: &Copying,
+    ) -> Result<(), Stop> {
+        self.fs.changes.clear();
+        let Some(unit) = copying.doubted_unit else { return self.map_copy(ino, &copying.blocks) };
+
+        let widened = copying.widened();
+        let sums = BlockSums::from_iter(self.fs.relocations.copier.sums(&widened).iter().copied());
+        let read = ReadUnits { unit, first: FileBlock(widened.start), sums: &sums };
+        let decision = self.decide_units((ino, inode), read)?;
+        if let Some(number) = decision.undecided {
+            self.give_up_copy(number * unit.blocks()..(number + 1) * unit.blocks());
+            return Ok(());
+        }
+
+        let settled = self.plan_settled_checksums(ino, read, &decision)?;
+        self.map_copy(ino, &copying.blocks)?;
+        self.fs.note_settled(settled);
+        Ok(())
+    }
+
+    /// Maps the task's copy of these blocks, together with the edits that are collected.
     fn map_copy(&mut self, ino: Ino, blocks: &Range<u64>) -> Result<(), Stop> {
         let to = self.fs.redirects.target(self.cx.op).expect("the task has kept its claim");
         let patch = self.redirect_patch(ino)?.expect("it has a redirect");
         let (old, _) = self.run_at(ino, blocks.start, 1)?;
         let from = old.and_then(|old| old.blkno()).expect("the task has kept its lock");
-        let ends_region = self.ends_region(ino, blocks)?;
         self.reserve_unsynced()?;
         self.apply_replacement(ino, &patch)?;
 
@@ -306,21 +397,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.unchanged.begin_write(self.task, ino);
         }
 
-        // Settling may have left this region for lack of space.
-        if ends_region {
-            self.fs.fill_in_soon(ino);
-        }
         if let Some(left) = &mut self.task.relocation().blocks {
             left.start = blocks.end;
         }
         Ok(())
-    }
-
-    /// Whether these blocks of a file in doubt are the last of a region of its mark.
-    fn ends_region(&mut self, ino: Ino, blocks: &Range<u64>) -> Result<bool, Stop> {
-        let Some(mark) = self.doubts(ino)? else { return Ok(false) };
-        let end = blocks.end * BLOCK;
-        Ok(end.is_multiple_of(1 << mark.shift) || end >= self.file(ino)?.size)
     }
 
     /// Searches the files that are left in one lock group.

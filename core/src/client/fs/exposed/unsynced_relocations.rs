@@ -10,7 +10,7 @@
 
 use super::PIECE_BLOCKS;
 use crate::client::fs::data::BLOCK;
-use crate::client::fs::unsynced::{Change, SYNC, Unsynced};
+use crate::client::fs::unsynced::{SYNC, Unsynced, UnsyncedChange};
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
 use crate::mutant;
@@ -31,12 +31,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         let pieces = &mut self.fs.relocations.unsynced;
 
         // A piece with many extents takes as many changes.
-        let is_in_piece = |last: &Change| {
+        let is_in_piece = |last: &UnsyncedChange| {
             let is_same_piece = last.blocks.start / PIECE_BLOCKS == blocks.start / PIECE_BLOCKS;
             last.ino == ino && is_same_piece && last.blocks.end <= blocks.start
         };
         let start = pieces.pop_if(is_in_piece).map_or(blocks.start, |last| last.blocks.start);
-        pieces.push(Change { ino, blocks: start..blocks.end, edits });
+        pieces.push(UnsyncedChange { ino, blocks: start..blocks.end, edits });
     }
 
     /// Waits until the relocations of these bytes of a file are durable.
@@ -52,10 +52,6 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn unsynced_relocations(&mut self) -> &UnsyncedRelocations {
-        if !self.fs.relocations.unsynced.is_empty() {
-            let synced = self.edits_synced();
-            self.fs.relocations.unsynced.forget_synced(synced);
-        }
-        &self.fs.relocations.unsynced
+        self.unsynced(|fs| &mut fs.relocations.unsynced)
     }
 }

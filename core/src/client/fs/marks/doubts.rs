@@ -4,7 +4,9 @@
 //!
 //! * A mismatch is excused only in a doubt, only in a block that an overwrite can have touched, and
 //!   never in one that is listed as bad.
-//! * Only [settling](crate::client::fs::checksums) ends a doubt.
+//! * Only [settling](crate::client::fs::checksums) ends the doubt of a region.
+//! * A new block leaves it earlier, by its birth. So the change that maps one stores a checksum of
+//!   all that its unit then has, or follows the doubt's extension to that birth.
 //! * Blocks that go to another file take their doubts along, as they do their checksums.
 //!   Listed ones in a doubt must match first, because their entry stays behind.
 
@@ -14,7 +16,9 @@ use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
 use crate::format::item::{Inode, Mapping};
+use crate::format::key::FileBlock;
 use crate::format::marks::{Mark, Regions};
+use crate::format::snapshots::Era;
 use crate::mutant;
 use core::ops::Range;
 
@@ -72,13 +76,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(is_in_doubt)
     }
 
-    /// Ends the doubts in these bytes of a file, together with the edits that are collected.
-    pub(in crate::client::fs) fn end_doubts(
-        &mut self,
-        ino: Ino,
-        bytes: Range<u64>,
-    ) -> Result<(), Stop> {
-        let settled = self.mark_or_empty(ino)?.with_settled(&bytes);
+    /// Ends the doubts of a file below this offset, together with the edits that are collected.
+    pub(in crate::client::fs) fn settle_below(&mut self, ino: Ino, end: u64) -> Result<(), Stop> {
+        let settled = self.mark_or_empty(ino)?.settled_below(end);
         self.put_mark(ino, &settled)?;
         self.apply_invisible(Effect::Frees)?;
 
@@ -95,7 +95,34 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(in crate::client::fs) fn prepare_doubts_for_clone(&mut self, ino: Ino) -> Result<(), Stop> {
         mutant!(CloneEndsSourceDoubt => return Ok(()));
         let Some(old) = self.doubts(ino)?.filter(|mark| !mark.has_clones) else { return Ok(()) };
-        let new = Mark { has_clones: true, ..old };
+        self.store_wider_doubts(ino, Mark { has_clones: true, ..old })
+    }
+
+    /// Keeps the doubt of a block whose bytes are about to be copied, unverified, to a block with
+    /// this birth. The task has the file's write lock.
+    pub(in crate::client::fs) fn pass_doubt_to_copy(
+        &mut self,
+        ino: Ino,
+        block: FileBlock,
+        birth: Era,
+    ) -> Result<(), Stop> {
+        mutant!(CopyLeavesDoubt => return Ok(()));
+        let bytes = block.0 * BLOCK..(block.0 + 1) * BLOCK;
+        if !self.is_in_doubt(ino, &bytes)? {
+            return Ok(());
+        }
+
+        let old = self.mark_or_empty(ino)?;
+        let doubted = old.doubted.with(Regions::of(old.touched(&bytes)), birth);
+
+        // Births fall when a snapshot is deleted, or a client is fenced.
+        let horizon = old.horizon.min(birth);
+        mutant!(OlderCopyLeavesDoubt => let horizon = old.horizon);
+        let new = Mark { doubted, horizon, ..old };
+        if new == old { Ok(()) } else { self.store_wider_doubts(ino, new) }
+    }
+
+    fn store_wider_doubts(&mut self, ino: Ino, new: Mark) -> Result<(), Stop> {
         self.store_mark(ino, &new)?;
         if let Some(own) = self.fs.marks.get_mut(ino) {
             own.stored = new;
@@ -130,7 +157,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             file.grow_to(doubt.end);
             file.stored.has_clones = true;
             file.stored.horizon = file.stored.horizon.min(doubted.horizon);
-            file.stored = file.stored.with_doubts(Regions::of(file.stored.touched(&doubt)));
+
+            let regions = Regions::of(file.stored.touched(&doubt));
+            file.stored = file.stored.with_doubts(regions, doubted.doubted.newest());
         }
         if file.stored == old {
             return Ok(());

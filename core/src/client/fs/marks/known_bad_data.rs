@@ -173,7 +173,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             known.first_after_eviction = known.begun + 1;
         }
         self.task.bad_data_reading = Some(known.first_after_eviction);
-        self.await_bad_data_list()
+        self.await_bad_data_list()?;
+
+        // A mismatch takes a reading of its own, since the operator may have accepted entries.
+        self.task.bad_data_reading = None;
+        Ok(())
     }
 
     /// Waits for a reading of the list that is new enough for the task.

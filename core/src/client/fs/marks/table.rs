@@ -41,6 +41,25 @@ struct Remembered {
     until: Instant,
 }
 
+/// The births of the blocks that an overwrite can change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Births {
+    /// The mount's horizon: older blocks are shared.
+    pub(super) horizon: Era,
+    pub(super) newest: Era,
+}
+
+impl Births {
+    fn of(mark: &Mark) -> Births {
+        Births { horizon: mark.horizon, newest: mark.newest_written }
+    }
+
+    fn covers(self, other: Births) -> bool {
+        mutant!(NewerBlockUnmarked => return self.horizon <= other.horizon);
+        self.horizon <= other.horizon && other.newest <= self.newest
+    }
+}
+
 /// A file that this mount has marked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MarkedFile {
@@ -51,8 +70,8 @@ pub(super) struct MarkedFile {
     pub(super) lacks_entry: bool,
     /// The count of edits from which all of `stored` is durable.
     stored_edits: u64,
-    /// The regions that are durable already, and their horizon. `None` before the first sync.
-    durable: Option<(Regions, Era)>,
+    /// The regions that are durable already, and for which blocks. `None` before the first sync.
+    durable: Option<(Regions, Births)>,
     /// The regions that were written in each period.
     recent: [Regions; 2],
     /// The count of edits that includes the checksums of its last write.
@@ -80,9 +99,10 @@ impl MarkedFile {
     }
 
     /// Adds the regions of these bytes of a file of this size to `stored`, and some around them.
-    pub(super) fn add(&mut self, bytes: &Range<u64>, size: u64, horizon: Era, now: Instant) {
+    pub(super) fn add(&mut self, bytes: &Range<u64>, size: u64, births: Births, now: Instant) {
         self.grow_to(bytes.end);
-        self.stored.horizon = self.stored.horizon.min(horizon);
+        self.stored.horizon = self.stored.horizon.min(births.horizon);
+        self.stored.newest_written = self.stored.newest_written.max(births.newest);
 
         let touched = self.stored.touched(bytes);
         self.recent = self.recent.map(|recent| recent | Regions::of(touched.clone()));
@@ -110,12 +130,12 @@ impl MarkedFile {
             // Until the new item is durable, a crash leaves the old one, which has only that half.
             let doubled = Regions::doubled_if_both;
             mutant!(GrowthWidensDurable => let doubled = Regions::doubled_if_either);
-            self.durable = self.durable.map(|(regions, horizon)| (doubled(regions), horizon));
+            self.durable = self.durable.map(|(regions, births)| (doubled(regions), births));
         }
     }
 
     fn is_syncing(&self) -> bool {
-        self.durable != Some((self.stored.written, self.stored.horizon))
+        self.durable != Some((self.stored.written, Births::of(&self.stored)))
     }
 
     /// Records that `stored` has been put, with this count of edits.
@@ -125,7 +145,7 @@ impl MarkedFile {
     }
 
     pub(super) fn on_durable(&mut self) {
-        self.durable = Some((self.stored.written, self.stored.horizon));
+        self.durable = Some((self.stored.written, Births::of(&self.stored)));
     }
 
     /// The count of edits at its last mark or write.
@@ -141,7 +161,7 @@ impl MarkedFile {
     /// Takes a mark that has been stored, and has no further written regions.
     pub(super) fn on_reduced(&mut self, stored: Mark) {
         self.stored = stored;
-        self.durable = self.durable.map(|(regions, horizon)| (regions & stored.written, horizon));
+        self.durable = self.durable.map(|(regions, births)| (regions & stored.written, births));
     }
 }
 
@@ -283,13 +303,13 @@ impl<'m> Marks<'m> {
         }
     }
 
-    /// Whether these bytes are durably marked under this horizon. They then count as written in the
+    /// Whether these bytes are durably marked for these births. They then count as written in the
     /// current period. The first `synced` edits are durable.
     pub(super) fn admits(
         &mut self,
         ino: Ino,
         bytes: &Range<u64>,
-        horizon: Era,
+        births: Births,
         synced: u64,
     ) -> bool {
         let period = self.period;
@@ -303,8 +323,8 @@ impl<'m> Marks<'m> {
         mutant!(MarkMissesLastRegion => let touched = touched.start..touched.start + 1);
         let regions = Regions::of(touched);
         let is_admitted = file.stored.reaches(bytes.end)
-            && file.durable.is_some_and(|(durable, durable_horizon)| {
-                durable.covers(&regions) && durable_horizon <= horizon
+            && file.durable.is_some_and(|(durable, durable_births)| {
+                durable.covers(&regions) && durable_births.covers(births)
             });
         if is_admitted {
             file.recent[period] = file.recent[period] | regions;

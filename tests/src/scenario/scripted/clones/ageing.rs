@@ -5,7 +5,7 @@ use super::super::calls::{File, begin, begin_with, call, end, open, outcome};
 use super::super::checksums::pair::Pair;
 use super::super::checksums::pair::Step::{Checksums, Commit, Fsync, Punch, Resize, Swap, Write};
 use super::super::journals::stage::{OTHER, WRITER, writer};
-use super::super::offline::agent::{BLOCK, write_op};
+use super::super::offline::agent::{BLOCK, MIB, write_op};
 use super::super::offline::resize;
 use super::{LARGE, SHARE_ALL, SIZE, UNITS, clone_op, finish, plan, start};
 use crate::check::Violation;
@@ -20,8 +20,6 @@ use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Op, Reply, WriteAt};
 use outrider_core::format::checksums::Unit;
-
-const MIB: u64 = 1 << 20;
 
 /// A cloned block is overwritten in place exactly if no other file has it, through power cuts.
 pub const UNSHARED: Script = Script { name: "the copy of a file is deleted", run: unshared };

@@ -4,7 +4,7 @@ use super::super::Script;
 use super::super::calls::{File, begin, call, change, create_named, outcome};
 use super::super::checksums::fill_volume;
 use super::super::journals::stage::OTHER;
-use super::super::offline::agent::{BLOCK, blocks, read_op, write_op};
+use super::super::offline::agent::{BLOCK, MIB, blocks, read_op, write_op};
 use super::super::offline::resize;
 use super::super::snapshots::{self, await_answer, begin_request, expect_creation};
 use super::scene::{Death, SIZE, Scene, THIRD, plan};
@@ -17,8 +17,6 @@ use outrider_core::client::op::archive::ByteRange;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::wire::message::FreezeResult;
-
-pub(super) const MIB: u64 = 1 << 20;
 
 /// Of a file that was only appended to, a read copies nothing, and a snapshot the last block.
 pub const AT_REST: Script = Script { name: "a dead host's file is at rest", run: at_rest };

@@ -15,6 +15,7 @@ use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::checksums::ChecksumAction::Show;
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, ChecksumRecord};
 use outrider_core::client::op::{Op, OpError, WriteAt};
+use outrider_core::format::checksums::Unit;
 use outrider_core::format::features::INCOMPAT_OVERWRITE_CHECKSUMS;
 use outrider_core::format::wire::message::Reason;
 use std::rc::Rc;
@@ -63,35 +64,13 @@ fn extender_dies() -> Result<(), Violation> {
     scene.stage.require("the file keeps the block that was read", is_kept)
 }
 
-/// Settling goes up to a block that cannot be copied, and is then put off.
-pub const UNSETTLED_REST: Script =
-    Script { name: "settling meets an unreadable block", run: unsettled_rest };
-
-fn unsettled_rest() -> Result<(), Violation> {
-    const MIB: u64 = 1 << 20;
-    let mut scene = Scene::new(plan())?;
-    [0, MIB, 0, MIB].into_iter().try_for_each(|at| scene.write_synced(at, MIB))?;
-    scene.die(Death::Overwrite)?;
-    scene.move_to(OTHER)?;
-    let blkno = scene.blkno(MIB + BLOCK)?;
-    scene.stage.world.disk_mut().make_unreadable(blkno, true);
-
-    let add = checksum_op(scene.file.ino, ADD);
-    let mut steps = 0;
-    while steps < 100 && scene.stage.result(OTHER, &add)?.is_ok() {
-        steps += 1;
-    }
-    scene.stage.require("the first MiB is settled", steps > 0)?;
-    scene.stage.answers(OTHER, &add, Err(OpError::Busy))
-}
-
 /// The device returns a wrong bit once, which no checksum can tell in a doubt.
 pub const MISREAD: Script = Script { name: "a relocation reads a wrong bit", run: misread };
 
 fn misread() -> Result<(), Violation> {
     let mut scene = Scene::after(plan(), Death::Overwrite)?;
     let blkno = scene.blkno(2 * BLOCK)?;
-    scene.stage.world.disk_mut().misread_once(blkno);
+    scene.stage.world.disk_mut().misread_after(blkno, 0);
     scene.land_and_finish()
 }
 
@@ -110,11 +89,11 @@ fn unreadable() -> Result<(), Violation> {
     scene.land_and_finish()
 }
 
-/// A block was found corrupt before the death. The doubt does not excuse it at its new place.
+/// A block was found corrupt before the death. It stays bad, and listed, at its new place.
 pub const LISTED: Script = Script { name: "a relocation meets listed bad data", run: listed };
 
 fn listed() -> Result<(), Violation> {
-    let mut scene = Scene::new(plan())?;
+    let mut scene = Scene::with_unit(Unit::Small)?;
     scene.write_synced(0, 16 * BLOCK)?;
     let blkno = scene.blkno(17 * BLOCK)?;
     let mut corrupt = (**scene.stage.world.disk().content(blkno)).clone();
@@ -129,10 +108,12 @@ fn listed() -> Result<(), Violation> {
 
     scene.move_to(OTHER)?;
     call(&mut scene.stage.world, OTHER, read_op(scene.file, blocks(16, 1)))?;
-    let has_moved = scene.blkno(17 * BLOCK)? != blkno;
-    scene.stage.require("the block is relocated", has_moved)?;
+    let copy = scene.blkno(17 * BLOCK)?;
+    scene.stage.require("the block is relocated", copy != blkno)?;
 
     show_list(&mut scene)?;
+    let is_listed = admin_state(&scene.stage).ranges.all().iter().any(|entry| entry.blkno == copy);
+    scene.stage.require("its copy is listed", is_listed)?;
     scene.stage.answers(OTHER, &read_op(scene.file, blocks(17, 1)), Err(OpError::Io))?;
     scene.stage.answers(THIRD, &read_op(reader, blocks(17, 1)), Err(OpError::Io))
 }

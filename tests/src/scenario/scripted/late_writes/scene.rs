@@ -1,6 +1,7 @@
 //! A cluster whose writer dies in a write, and the contents that its file must have.
 
 use super::super::calls::{File, begin_with, call, create_named, fsync, write};
+use super::super::checksums::pair::checksum_op;
 use super::super::journals::stage::{OTHER, WRITER, pair};
 use super::super::offline::agent::{BLOCK, write_op};
 use super::super::offline::resize;
@@ -12,7 +13,9 @@ use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::time::SECOND;
 use crate::sim::trace::HostId;
 use outrider_core::client::op::archive::{ArchiveOp, FileExtentRecord};
+use outrider_core::client::op::checksums::ChecksumAction;
 use outrider_core::client::op::{FallocateMode, Op, OpenAccess, OpenHow, Reply, WriteAt};
+use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::records::OwnerKind;
 use outrider_core::format::{BlockNo, ClientId};
@@ -23,7 +26,7 @@ pub(super) const THIRD: HostId = HostId(OTHER.0 + 1);
 pub(super) const SIZE: u64 = 20 * BLOCK + 100;
 /// The bytes of the first writer, of its late write, and of the survivor.
 const OLD: u8 = 0x11;
-const LATE: u8 = 0xdd;
+pub(super) const LATE: u8 = 0xdd;
 const NEW: u8 = 0x33;
 
 /// The write in which the writer dies.
@@ -60,6 +63,14 @@ impl Scene {
         let file = create_named(&mut stage.world, WRITER, "file")?;
         let mut scene = Scene { stage, file, contents: Vec::new(), late_at: 0, dead: Vec::new() };
         scene.write_synced(0, SIZE)?;
+        Ok(scene)
+    }
+
+    /// The same with checksums in this unit.
+    pub(super) fn with_unit(unit: Unit) -> Result<Scene, Violation> {
+        let mut scene = Scene::new(plan())?;
+        let action = ChecksumAction::Add { unit: Some(unit), includes: true };
+        call(&mut scene.stage.world, WRITER, checksum_op(scene.file.ino, action))?;
         Ok(scene)
     }
 

@@ -4,14 +4,17 @@ use super::super::Script;
 use super::super::calls::{File, call};
 use super::super::checksums::pair::{ADD, checksum_op};
 use super::super::journals::stage::OTHER;
-use super::super::offline::agent::{BLOCK, blocks, read_op};
-use super::super::offline::resize;
-use super::copies::{MIB, in_doubt, short_of_space};
-use super::scene::{Scene, THIRD, plan};
+use super::super::offline::agent::{BLOCK, MIB, blocks, read_op};
+use super::copies::{in_doubt, short_of_space};
+use super::scene::{Death, LATE, Scene, THIRD, plan};
 use crate::check::Violation;
+use crate::sim::platform::Platform;
 use crate::sim::time::SECOND;
+use crate::sim::trace::HostId;
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, ChecksumRecord};
 use outrider_core::client::op::{Op, OpError};
+use outrider_core::format::bad_data::{BadRange, BadRanges};
+use outrider_core::format::checksums::Unit;
 use std::rc::Rc;
 use zerocopy::FromBytes;
 
@@ -52,8 +55,11 @@ impl Scene {
         corrupt.0[3] ^= 4;
         self.stage.world.disk_mut().overwrite(blkno, Rc::new(corrupt));
 
+        let host = self.file.host;
+        self.stage.world.with(host, |at: &mut Platform, _| at.block_cache.invalidate(blkno));
+
         let read = read_op(self.file, blocks(at / BLOCK, 1));
-        self.stage.answers(self.file.host, &read, Err(OpError::Io))?;
+        self.stage.answers(host, &read, Err(OpError::Io))?;
         self.stage.world.disk_mut().overwrite(blkno, sound);
         Ok(())
     }
@@ -72,12 +78,6 @@ impl Scene {
         self.stage.world.disk_mut().land_unbounded_writes();
         self.move_to(THIRD)
     }
-}
-
-/// Leaves four regions of 2 MiB in doubt, and too little space for settling to copy them.
-fn four_regions_short_of_space() -> Result<(Scene, File), Violation> {
-    let shift = (2 * MIB).ilog2() as u8;
-    short_of_space(plan().each_mount(move |it| it.region_shift = Some(shift)), 16 * MIB)
 }
 
 /// Settling ends the doubts. Corruption is then noticed, and the death of the file's next host
@@ -111,46 +111,95 @@ fn no_room() -> Result<(), Violation> {
     scene.land_and_finish()
 }
 
-/// While space is short, a region that reads have relocated is settled behind others that have
-/// unstable blocks. Those follow when there is space again.
-pub const OUT_OF_ORDER: Script =
-    Script { name: "settling passes unstable regions", run: out_of_order };
+/// Settling goes up to a block that cannot be copied, and is then put off.
+pub const UNREADABLE: Script =
+    Script { name: "settling meets an unreadable block", run: unreadable };
 
-fn out_of_order() -> Result<(), Violation> {
-    let (mut scene, filler) = four_regions_short_of_space()?;
-
-    // The first halves of two regions, and all of the third.
-    [0, 2, 4, 5].into_iter().try_for_each(|number| scene.read_mib(number))?;
-    let copied = scene.relocated(OTHER);
+fn unreadable() -> Result<(), Violation> {
+    let mut scene = in_doubt(plan(), 2)?;
+    let blkno = scene.blkno(MIB + BLOCK)?;
+    scene.stage.world.disk_mut().make_unreadable(blkno, true);
     scene.settle(&Ending::Refused(OpError::Busy))?;
-    scene.stage.require("settling copies nothing", scene.relocated(OTHER) == copied)?;
+    scene.require_checksum(MIB - BLOCK)
+}
 
-    scene.lose_survivor()?;
-    [4, 5].into_iter().try_for_each(|number| scene.read_mib(number))?;
-    scene.stage.require("that region is not copied again", scene.relocated(THIRD) == 0)?;
+/// Without any settling, a relocated block has a checksum of what the late write has left in it.
+pub const RELOCATED: Script = Script { name: "a relocation ends a block's doubt", run: relocated };
 
-    call(&mut scene.stage.world, THIRD, resize(filler.ino, 0))?;
-    scene.stage.wait(SECOND * 6)?;
-    scene.settle(&Ending::Settled)?;
-    scene.require_checksum(MIB)?;
+fn relocated() -> Result<(), Violation> {
+    for unit in [Unit::Small, Unit::Large] {
+        let mut scene = Scene::with_unit(unit)?;
+        scene.die(Death::Overwrite)?;
+        scene.move_to(OTHER)?;
+
+        // The copy then lacks both ends of its large unit.
+        scene.write(0, BLOCK)?;
+        scene.write(15 * BLOCK, BLOCK)?;
+        scene.stage.world.disk_mut().land_unbounded_writes();
+        scene.contents[BLOCK as usize..2 * BLOCK as usize].fill(LATE);
+
+        scene.compare(scene.file)?;
+        scene.require_checksum(BLOCK)?;
+        scene.finish()?;
+    }
+    Ok(())
+}
+
+/// The late write has landed in a file whose bad data is not all listed. Only that block stays, in
+/// doubt, until the operator has accepted the file.
+pub const UNDECIDED: Script =
+    Script { name: "a relocation meets a mismatch that may be bad data", run: undecided };
+
+fn undecided() -> Result<(), Violation> {
+    let mut scene = Scene::with_unit(Unit::Small)?;
+    scene.die(Death::Overwrite)?;
+    scene.move_to(OTHER)?;
+    scene.stage.world.disk_mut().land_unbounded_writes();
+    scene.contents[BLOCK as usize..2 * BLOCK as usize].fill(LATE);
+
+    let mut list = BadRanges::default();
+    list.insert(BadRange { ino: scene.file.ino, ..BadRange::MORE_FILES });
+    scene.stage.world.with(OTHER, |at: &mut Platform, _| at.bad_data_list = Some(list));
+    scene.stage.answers(OTHER, &read_op(scene.file, blocks(1, 1)), Err(OpError::Io))?;
+    for sound in [blocks(0, 1), blocks(2, 14)] {
+        call(&mut scene.stage.world, OTHER, read_op(scene.file, sound))?;
+    }
+
+    scene
+        .stage
+        .world
+        .with(OTHER, |at: &mut Platform, _| at.bad_data_list = Some(BadRanges::default()));
     scene.compare(scene.file)?;
     scene.finish()
 }
 
-/// Settling has passed unstable regions, and then met a block that cannot be read. After the fence,
-/// it still settles those regions.
-pub const UNREADABLE: Script =
-    Script { name: "settling stops behind unstable regions", run: unreadable };
+/// Three hosts in turn die in one file, which is never settled. No block is copied twice, unless a
+/// later host was overwriting its region.
+pub const THREE_DEATHS: Script =
+    Script { name: "three hosts die in one unsettled file", run: three_deaths };
 
-fn unreadable() -> Result<(), Violation> {
-    let (mut scene, _) = four_regions_short_of_space()?;
-    [4, 5].into_iter().try_for_each(|number| scene.read_mib(number))?;
-    let blkno = scene.blkno(5 * MIB)?;
-    scene.stage.world.disk_mut().make_unreadable(blkno, true);
-    scene.settle(&Ending::Refused(OpError::Io))?;
+fn three_deaths() -> Result<(), Violation> {
+    const FOURTH: HostId = HostId(THIRD.0 + 1);
+    let mut scene = in_doubt(plan().mounts(4), 6)?;
 
-    scene.fence_last()?;
-    scene.stage.wait(SECOND * 2)?;
-    scene.settle(&Ending::Refused(OpError::Io))?;
-    scene.require_checksum(MIB)
+    for (host, next, read) in [(OTHER, THIRD, 1..3), (THIRD, FOURTH, 1..5)] {
+        read.clone().try_for_each(|number| scene.read_mib(number))?;
+        let copied = scene.relocated(host);
+        scene.stage.require(&format!("{host} copies 2 MiB: {copied} blocks"), copied == 512)?;
+
+        // The first write is redirected, and the second marks a region of this host's own.
+        for _ in 0..2 {
+            scene.write_synced(read.end * 16 * BLOCK, 16 * BLOCK)?;
+        }
+        scene.write_synced(0, 16 * BLOCK)?;
+        scene.stage.wait(SECOND)?;
+        scene.die(Death::Overwrite)?;
+        scene.move_to(next)?;
+    }
+
+    (1..5).try_for_each(|number| scene.read_mib(number))?;
+    scene.stage.require("no copy is repeated", scene.relocated(FOURTH) == 0)?;
+    scene.require_checksum(MIB)?;
+    scene.compare(scene.file)?;
+    scene.finish()
 }

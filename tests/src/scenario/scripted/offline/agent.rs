@@ -13,6 +13,7 @@ use outrider_core::format::{BLOCK_BYTES, Ino};
 use zerocopy::FromBytes;
 
 pub(in super::super) const BLOCK: u64 = BLOCK_BYTES as u64;
+pub(in super::super) const MIB: u64 = 1 << 20;
 
 /// Three and a half blocks, each of other bytes.
 pub(in super::super) fn content(first: u8) -> Vec<u8> {

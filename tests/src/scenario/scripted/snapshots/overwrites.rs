@@ -5,7 +5,7 @@ use super::super::calls::{File, begin_with, call, create_named, fsync, open, out
 use super::super::checksums::fill_volume;
 use super::super::clones::start;
 use super::super::journals::stage::{OTHER, WRITER};
-use super::super::offline::agent::{BLOCK, write_op};
+use super::super::offline::agent::{BLOCK, MIB, write_op};
 use super::super::reloads::reload_with;
 use super::{compare_old, create, delete, plan};
 use crate::check::Violation;
@@ -14,8 +14,6 @@ use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::store::reserves::Floors;
-
-const MIB: u64 = 1 << 20;
 
 /// A file that is larger than the reserve.
 pub(super) fn database(stage: &mut Cluster) -> Result<File, Violation> {
