@@ -69,8 +69,11 @@ def versions():
         endpoint, file = site.env.pop("AWS_ENDPOINT_URL"), mount.at / "dir/thesis"
         agent = site.agent(mount, *FAST, "--endpoint", endpoint)
         file.parent.mkdir()
+        file.touch()
         for content in ("draft", "final"):
-            file.write_text(content)
+            # A truncation would be a further state, which a catalog can have.
+            with file.open("r+") as opened:
+                opened.write(content)
             site.sync(mount)
         (mount.at / "lost+found").mkdir()
         file.rename(mount.at / "lost+found/9-thesis")
@@ -97,7 +100,8 @@ def versions():
         rows = [line.split() for line in archive("versions", file).stdout.splitlines()[1:]]
         rows = [row for row in rows if row[3] == "5"]
         for (first, last, catalog, *_), content in zip(rows, ("draft", "final"), strict=True):
-            assert restore(f"--at={first}")[0] == content
+            restored = restore(f"--at={first}")
+            assert restored[0] == content, (restored, rows)
             assert restore(f"--at={last}") == restore(f"--catalog={catalog}")
             assert restore(f"--at={last}")[1].endswith(f"{catalog} of {last}\n")
         listed = site.archive("versions", "--json", file.parent)["versions"]

@@ -73,6 +73,11 @@ pub(super) fn free_space_is_fragmented(site: &mut Site) -> Remedy {
 
 pub(super) fn schedule_lacks_space(site: &mut Site) -> Remedy {
     site.sh("fallocate -l 60M one/large; sync one");
+    // The leader counts a mount's loans as free until that has committed.
+    poll("the other mount sees the file's space as used", || {
+        let space = statvfs(site.path("two")).unwrap();
+        (space.f_bavail * space.f_frsize < 70 * MIB).then_some(())
+    });
     site.exits("outrider snapshot auto one --min-free 70M", 1);
 
     remedy(|site, finding| {
