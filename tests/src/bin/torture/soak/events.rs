@@ -39,6 +39,12 @@ const FILL: &str = "cd $MOUNT; : > filler
 /// A new leader or an eviction ends a freeze.
 const THAW_AFTER_FAULT: &str = "said=$(outrider thaw $DEVICE 2>&1) ||
     [[ $said == *'did not hold'* ]] || { echo $said >&2; false; }";
+/// Another event's snapshot freezes the volume for a moment, and a frozen mount refuses a reload.
+const RELOAD_BESIDE_EVENT: &str = "tries=0
+    until said=$(outrider reload $MOUNT 2>&1); do
+        [[ $said == *'is frozen'* ]] && ((++tries < 30)) || { echo $said >&2; exit 1; }
+        sleep 1
+    done";
 /// Removes a host's exports, and the sockets of those that a crash has ended.
 pub(super) const REMOVE_EXPORTS: &str = "mkdir -p $SOCKETS
     for socket in $(find $SOCKETS -type s); do
@@ -132,7 +138,9 @@ impl Soak<'_> {
             }
             Event::Reload => {
                 self.work.reloading.set(true);
-                self.run(host, "outrider reload $MOUNT")?;
+                let script =
+                    if self.is_calm { "outrider reload $MOUNT" } else { RELOAD_BESIDE_EVENT };
+                self.run(host, script)?;
                 self.work.reloading.set(false);
             }
             Event::Freeze => self.frozen(host, |soak| {
