@@ -133,7 +133,8 @@ impl Mark {
             .newest_doubted
             .map(|newest| Layer { regions: Regions::EMPTY, newest: Era(newest.get()) });
         for (index, word) in words.iter().enumerate() {
-            let (low, high) = (word.layer_low.get(), word.layer_high.get());
+            let low = word.layer_low.get();
+            let high = word.layer_high.get();
             mark.written.0[index] = word.written.get();
             layers[0].regions.0[index] = low & !high;
             layers[1].regions.0[index] = high & !low;
@@ -243,7 +244,8 @@ impl Mark {
 
     /// The same from this offset on.
     pub fn doubts_from(&self, at: u64) -> impl Iterator<Item = Range<u64>> + use<> {
-        let (shift, from) = (self.shift, at.max(self.settled));
+        let shift = self.shift;
+        let from = at.max(self.settled);
         let regions = self.doubted.regions().without(Regions::of(0..from >> shift));
         regions.numbers().map(move |number| from.max(number << shift)..(number + 1) << shift)
     }

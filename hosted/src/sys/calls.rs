@@ -229,7 +229,8 @@ mod tests {
             let line = format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 {tail}\n");
             SystemCall::parse(&line).unwrap().has_no_path()
         };
-        let (wide, narrow) = ("0x7ffc85310238 0x7f8e210ff2ad", "0xffd01230 0xf7f0a549");
+        let wide = "0x7ffc85310238 0x7f8e210ff2ad";
+        let narrow = "0xffd01230 0xf7f0a549";
         assert!(has_no_path(libc::SYS_getdents64, wide) && has_no_path(141, narrow));
         assert!(!has_no_path(141, wide) && !has_no_path(libc::SYS_fstat, narrow));
     }

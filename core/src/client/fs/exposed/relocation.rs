@@ -15,6 +15,7 @@
 //! * A copy is too new for the doubt of its original. So the change that maps it also settles its
 //!   units, for which the copier reads their other blocks too.
 //! * Data that is listed as bad is listed at its new place. Withheld and unreadable blocks stay.
+//!   So does a mismatching unit of a file whose bad data is not all listed.
 //! * It leaves some space, so that a backup of a large file does not stop the writers of others.
 //! * It has no claim while it waits for a lock, whose revoke may wait for a write-back.
 

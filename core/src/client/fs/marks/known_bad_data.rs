@@ -12,7 +12,7 @@
 //! * An excuse rests only on a reading that has begun after its task first asked for one, and after
 //!   the leader has taken this mount's last report.
 //! * A relocation rests on a reading that has begun after the last eviction, and after that report.
-//!   No mount finds corruption in a doubt later, so it need not be the task's own.
+//!   It needs one of its own only to excuse a mismatch.
 //! * If the list cannot be read, the task fails. It neither excuses nor reports the mismatch.
 //! * The mount forgets an entry only through a reading that has all of its reports.
 

@@ -187,7 +187,7 @@ fn three_deaths() -> Result<(), Violation> {
         let copied = scene.relocated(host);
         scene.stage.require(&format!("{host} copies 2 MiB: {copied} blocks"), copied == 512)?;
 
-        // The first write is redirected, and the second marks a region of this host's own.
+        // This host marks a region that the next does not, so its bound stays in the mark.
         for _ in 0..2 {
             scene.write_synced(read.end * 16 * BLOCK, 16 * BLOCK)?;
         }
