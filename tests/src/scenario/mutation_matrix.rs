@@ -594,6 +594,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | RebaseDiscardsHeld
         | RebaseDiscardsUnasked
         | VerifyFixesUnconfirmed
+        | VerifyExcusesWorseCopy
         | SuperBlockServed
         | PromotionErasesStateEarly
         | PromotionKeepsList

@@ -77,6 +77,8 @@ macro_rules! with_replica_mutants {
             RebaseDiscardsUnasked,
             /// A comparison overwrites a block although no checksum confirms the source's.
             VerifyFixesUnconfirmed,
+            /// A comparison excuses the source's block in a doubt, although the replica's matches.
+            VerifyExcusesWorseCopy,
             /// The source of a replica sends a former spare super block, with the cluster key.
             SuperBlockServed,
             /// A promotion erases the replica's state before it writes the super block.

@@ -179,10 +179,11 @@ impl Round {
     fn verify(&mut self, mut batch: Batch, read: &mut ReadData<'_>) {
         let one = |blkno: BlockNo| blkno.0..blkno.0 + 1;
         let mut mine = batch.clone();
-        self.mine_good.extend(mine.verify(read).into_iter().map(one));
+        let mine_good = mine.verify(read);
+        self.mine_good.extend(mine_good.iter().copied().map(one));
         self.mine_bad.extend(mine.blocks_from(0).map(range));
 
-        let good = batch.verify(&mut |start, blocks| {
+        let theirs_good = batch.verify(&mut |start, blocks| {
             read(start, blocks);
             for (blkno, theirs) in self.theirs.range(start..start.plus(blocks.len() as u64)) {
                 if let Some(theirs) = theirs {
@@ -190,8 +191,14 @@ impl Round {
                 }
             }
         });
-        self.theirs_good.extend(good.into_iter().map(one));
+        let theirs_good = Blocks::from_iter(theirs_good.into_iter().map(one));
+        self.theirs_good.extend(theirs_good.iter().cloned());
         self.theirs_bad.extend(batch.blocks_from(0).map(range));
+
+        // In a doubt, a mismatch alone proves nothing. Beside a copy that matches, it does.
+        mutant!(VerifyExcusesWorseCopy => return);
+        let better_here = mine_good.into_iter().filter(|blkno| !theirs_good.contains(&blkno.0));
+        self.theirs_bad.extend(better_here.map(one));
     }
 }
 

@@ -317,6 +317,30 @@ pub(super) fn comparison_never_replaces_a_good_block() -> Outcome {
     Ok(())
 }
 
+/// A snapshot keeps a doubt about a block that matches its checksum. It then rots on the source.
+pub(super) fn comparison_in_a_doubt_keeps_the_matching_copy() -> Outcome {
+    let (mut history, mut site) = Site::start(0);
+    let ino = history.put("image", 4, 1).unwrap();
+
+    // The second failed write repeats the bytes of the first.
+    history.fail_overwrite(ino).unwrap();
+    history.add_checksums(ino).unwrap();
+    history.fail_overwrite(ino).unwrap();
+    site.update(&mut history)?;
+
+    let blkno = block_of(&site, ino);
+    let good = site.replica.block(blkno).clone();
+    site.source.spoil([blkno]);
+    for how in [Fix::Confirmed, Fix::Forced] {
+        let differences = found(&site.verify(fix(how)).unwrap());
+        let blames_source = differences == [(Difference::SourceBad, vec![ino])];
+        require(blames_source, format!("{how:?} gives {differences:?}"))?;
+        require(site.replica.block(blkno).0 == good.0, "the good copy is gone")?;
+        require(site.state().admin().bad_data.all().is_empty(), "the good copy is doubted")?;
+    }
+    Ok(())
+}
+
 #[test]
 fn comparison_finds_and_corrects_each_bad_block_of_the_replica() {
     let (mut history, mut site) = Site::start(0);
@@ -369,4 +393,5 @@ fn rules_of_bad_data_hold() {
     new_bad_data_fails_until_it_is_gone().unwrap();
     lost_write_is_noticed().unwrap();
     comparison_never_replaces_a_good_block().unwrap();
+    comparison_in_a_doubt_keeps_the_matching_copy().unwrap();
 }
