@@ -250,6 +250,19 @@ impl Mark {
         regions.numbers().map(move |number| from.max(number << shift)..(number + 1) << shift)
     }
 
+    /// The one of those that has this offset.
+    #[must_use]
+    pub fn doubt_at(&self, at: u64) -> Option<Range<u64>> {
+        self.doubts().find(|doubt| doubt.contains(&at))
+    }
+
+    /// Whether it [excuses](Self::excuses) every block with any of these bytes of an extent.
+    #[must_use]
+    pub fn excuses_all(&self, bytes: &Range<u64>, extent: Written) -> bool {
+        let first_byte_in = |region: u64| bytes.start.max(region << self.shift);
+        self.touched(bytes).all(|region| self.excuses(first_byte_in(region), extent))
+    }
+
     /// Whether a mismatch proves nothing about the block at this offset, which lies in this extent.
     #[must_use]
     pub fn excuses(&self, at: u64, extent: Written) -> bool {
@@ -327,6 +340,9 @@ mod tests {
 
         assert!((0..9).filter(|era| mark.excuses(3 * REGION, born(*era))).eq(5..=6));
         assert!(!mark.excuses(2 * REGION, born(5)));
+        assert!(mark.excuses_all(&(5 * REGION / 2..4 * REGION), born(5)));
+        assert!(!mark.excuses_all(&(2 * REGION..4 * REGION), born(5)));
+        assert!(!mark.excuses_all(&(3 * REGION..4 * REGION + 1), born(5)));
         assert!(mark.with_doubts(Regions::of(2..3), Era(5)).excuses(2 * REGION, born(5)));
         assert!(mark.settled_below(4 * REGION).is_empty());
     }

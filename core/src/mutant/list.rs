@@ -900,6 +900,8 @@ with_late_write_mutants! {
     CopyLosesChecksums,
     /// A step of a clone counts a part of a unit that it has neither verified nor finished.
     StepCountsUnfinishedUnit,
+    /// A long step of a clone that has begun within a unit also ends within one.
+    StepEndsWithinUnit,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
     /// A transfer that has begun under the lease goes on writing after it.

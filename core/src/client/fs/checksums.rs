@@ -52,7 +52,7 @@ use heapless::{Deque, HistoryBuf};
 use listed::ListedOverwrite;
 use old_sums::{KnownBlocks, LastBlocks};
 use overwrites::{KnownRest, Rests, WrittenHead};
-use pieces::PieceRead;
+use pieces::{PieceRead, VerifiedUnits};
 
 /// The mismatches that wait for the log, and those that are not logged again.
 const MISMATCHES_MAX: usize = 16;
@@ -128,8 +128,8 @@ pub(super) struct ChecksumTask {
     described: u32,
     /// Its last transfer of a piece, and the file of that.
     piece_read: Option<(Ino, PieceRead)>,
-    /// The units that have matched last. A step needs at most a range, and its ends in two files.
-    verified: HistoryBuf<(Ino, Range<u64>), 5>,
+    /// The units that have matched last.
+    verified: VerifiedUnits,
     /// Whether a write-back leaves out its first and its last unit, because they are bad.
     bad_edges: [bool; 2],
     /// The sums of the blocks that it changes in part.
@@ -167,7 +167,7 @@ impl ChecksumTask {
     /// Forgets what it has read, because other tasks can now change the files.
     pub(super) fn on_unclaimed(&mut self) {
         self.piece_read = None;
-        self.verified.clear();
+        self.verified = VerifiedUnits::default();
         self.known = KnownBlocks::default();
         self.reading = None;
         self.known_rests.clear();

@@ -18,6 +18,7 @@
 use super::access::may_alter;
 use super::data::BLOCK;
 use super::map::Change;
+use super::marks::PassedPiece;
 use super::pools::EXTENT_BLOCKS_MAX;
 use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, Wait};
@@ -142,9 +143,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         {
             // The next call begins at a unit of checksums.
             let is_last = work >= WORK_MAX && op.mode != CloneMode::Whole;
-            let end = if is_last { len.min((done + 1).next_multiple_of(UNIT_BYTES)) } else { len };
+            let next_unit = (op.from + done + 1).next_multiple_of(UNIT_BYTES) - op.from;
+            mutant!(StepEndsWithinUnit => let next_unit = (done + 1).next_multiple_of(UNIT_BYTES));
+            let end = if is_last { len.min(next_unit) } else { len };
+
             let rest = CloneOp { from: op.from + done, to: op.to + done, len: end - done, ..*op };
-            let bytes = self.clone_piece(&rest, &out, &mut into)?;
+            let bytes = self.clone_piece(&rest, op.to + len, &out, &mut into)?;
             let state = self.task.cloning();
             (state.done, state.work) = (done + bytes, state.work.saturating_add(1));
             let unit_bytes = out.checksums.active_unit().map_or(BLOCK, Unit::bytes);
@@ -156,8 +160,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Clones the first piece of a range that lies in the source. Returns its bytes.
-    fn clone_piece(&mut self, op: &CloneOp, out: &Inode, into: &mut Inode) -> Result<u64, Stop> {
+    /// Clones the first piece of a range that lies in the source. Returns its bytes. The caller
+    /// wants the target replaced up to `replaced_end`, if need be in further calls.
+    fn clone_piece(
+        &mut self,
+        op: &CloneOp,
+        replaced_end: u64,
+        out: &Inode,
+        into: &mut Inode,
+    ) -> Result<u64, Stop> {
         let (from, to) = (op.from / BLOCK, op.to / BLOCK);
         let most = op.len.div_ceil(BLOCK).min(EXTENT_BLOCKS_MAX);
         let mut piece = self.compare((op.source, from), (op.ino, to), most)?;
@@ -177,7 +188,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         piece.blocks = self.limit_by_checksums((op.ino, into, to), piece.blocks)?;
         self.verify_unless_kept([(op.source, out, from), (op.ino, into, to)], piece.blocks)?;
         let end = op.to + op.len.min(piece.blocks * BLOCK);
-        self.pass_on_doubts((op.source, &(op.from..op.from + (end - op.to))), (op.ino, op.to))?;
+        self.pass_on_doubts(&PassedPiece {
+            source: (op.source, out),
+            target: (op.ino, into),
+            from: op.from,
+            to: op.to,
+            len: end - op.to,
+            data: piece.data.map(|data| Written { is_cloned: true, ..data }),
+            replaced_end,
+        })?;
         // A copy sets the times even if it changes no data.
         let sets_times = matches!(op.mode, CloneMode::Copy(_)) && self.task.cloning().work == 0;
         if !piece.is_same || end > into.size || sets_times {

@@ -23,10 +23,12 @@ mod clearing;
 mod doubts;
 mod index;
 mod known_bad_data;
+mod passing;
 mod table;
 
 pub(in crate::client) use clearing::{Cleared, Selection};
 pub(in crate::client) use known_bad_data::KnownBadData;
+pub(super) use passing::PassedPiece;
 pub(in crate::client) use table::Marks;
 
 use super::pools::admission::Effect;

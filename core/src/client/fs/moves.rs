@@ -17,6 +17,7 @@
 use super::access::may_alter;
 use super::data::BLOCK;
 use super::map::{Change, Patch};
+use super::marks::PassedPiece;
 use super::offline::{bytes_of, check_version, named};
 use super::pools::EXTENT_BLOCKS_MAX;
 use super::pools::admission::Effect;
@@ -280,18 +281,27 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {
         let Route { source, target, .. } = *route;
-        let bytes = (route.from + skip) * BLOCK..(route.from + skip + len) * BLOCK;
-        self.pass_on_doubts((source, &bytes), (target, (route.to + skip) * BLOCK))?;
-
         let (out, into) = (self.archived_file(source)?, self.archived_file(target)?);
-        let taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
-        mutant!(MovedBlocksStayInSource =>
-            let taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?
-        );
+
         // A snapshot maps them in another file, so a clone out of it would not find this extent.
         let moved = Written { is_cloned: at.is_shared(self.cx.horizon), ..at };
         mutant!(MoveNotFlagged => let moved = at);
         mutant!(MoveResetsBirth => let moved = Written { birth: self.cx.horizon, ..moved });
+
+        self.pass_on_doubts(&PassedPiece {
+            source: (source, &out),
+            target: (target, &into),
+            from: (route.from + skip) * BLOCK,
+            to: (route.to + skip) * BLOCK,
+            len: len * BLOCK,
+            data: Some(moved),
+            replaced_end: (route.to + skip + len) * BLOCK,
+        })?;
+
+        let taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
+        mutant!(MovedBlocksStayInSource =>
+            let taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?
+        );
         let given = self.patch_run(target, route.to + skip, len, Change::Map(moved))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
         let mut new_into = self.patched(&into, into, &given)?;

@@ -64,8 +64,8 @@ crate::record! {
         len: U32,
         /// [`PIECE_CLONED`].
         flags: U32,
-        /// A hash of its unit, its device addresses and its checksums. Pieces of a volume that have
-        /// the same digest verify alike, whatever their files and offsets are.
+        /// A hash of its unit, its device addresses, its checksums and its doubts. Pieces of a
+        /// volume that have the same digest verify alike, whatever their files and offsets are.
         digest: [u8; 16],
     }
 }

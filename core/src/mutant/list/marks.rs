@@ -76,6 +76,14 @@ macro_rules! with_mark_mutants {
             MergeIgnoresDoubt,
             /// A clone gets checksums without their doubt.
             CloneDropsDoubt,
+            /// A block that no doubt excuses is cloned or moved into one, unverified.
+            BlockEntersDoubtUnverified,
+            /// A region gets the doubt of a cloned or moved block, with its unverified others.
+            DoubtTakesNeighboursUnverified,
+            /// While a task verifies a long range, it forgets the others that it has verified.
+            LongRangeEvictsOthers,
+            /// A piece in doubt has the digest of a clone that is not, so a scrub skips that.
+            DoubtedPieceVouches,
             /// A lost write leaves no doubt.
             LostWriteUnmarked,
             /// A mount goes on after it has lost an overwrite whose mark it has cleared.
@@ -90,6 +98,8 @@ macro_rules! with_mark_mutants {
             CopyLeavesDoubt,
             /// Or to one that is too old for it.
             OlderCopyLeavesDoubt,
+            /// The horizon that such a copy has lowered admits overwrites before it is durable.
+            LowerHorizonTakenForDurable,
             /// In a doubt, one read gives the checksum of what stays of a unit.
             RestFromOneRead,
             /// A file is settled while an evicted client may still write it.

@@ -157,6 +157,27 @@ fn fragmented() -> Result<(), Violation> {
     Ok(())
 }
 
+/// A step begins within a unit, and has too many pieces. It leaves no other unit unfinished.
+pub const UNALIGNED_STEP: Script =
+    Script { name: "a long step of a clone begins within a unit", run: unaligned_step };
+
+fn unaligned_step() -> Result<(), Violation> {
+    const LAST_BLOCK: u64 = 1200;
+    let mut pair = Pair::on(start(plan())?, Unit::Large)?;
+    for block in (0..=LAST_BLOCK).step_by(2) {
+        pair.run(&[Write(block * BLOCK, BLOCK)])?;
+    }
+
+    let [source, File { ino, handle, .. }] = pair.files;
+    let mode = CloneMode::Step;
+    let step =
+        CloneOp { source: source.ino, from: BLOCK, ino, handle, to: BLOCK, len: u64::MAX, mode };
+    let reply = pair.stage.result(WRITER, &Op::Clone(step))?.map(|done| done.reply);
+    let ends_with_unit =
+        matches!(reply, Ok(Reply::Offset(len)) if (BLOCK + len).is_multiple_of(LARGE));
+    pair.stage.require(&format!("it ends with a unit: {reply:?}"), ends_with_unit)
+}
+
 /// A writer keeps the first byte of a file ahead of its last. So does a clone made on either host.
 pub const ONE_INSTANT: Script =
     Script { name: "a file is cloned while it is written", run: one_instant };

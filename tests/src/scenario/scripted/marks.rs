@@ -1,6 +1,8 @@
 //! Scripts for overwrites that keep their checksums: no false alarm after any failure, and no
 //! excuse for corruption that no failure can have caused.
 
+pub mod clones;
+
 use super::Script;
 use super::bad_data::admin_state;
 use super::calls::{File, begin, begin_with, call, end, outcome};
@@ -23,7 +25,6 @@ use crate::sim::trace::HostId;
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::checksums::ChecksumAction::{Show, Verify};
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, CHECKSUMS_UNFOLDED, ChecksumRecord};
-use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::bad_data::BadRanges;
 use outrider_core::format::checksums::Unit;
@@ -447,21 +448,6 @@ fn old_extent() -> Result<(), Violation> {
     pair.reads_elsewhere(0, 1)
 }
 
-/// Likewise a block that a clone shares.
-pub const CLONED_EXTENT: Script =
-    Script { name: "a cloned block rots in a doubt", run: cloned_extent };
-
-fn cloned_extent() -> Result<(), Violation> {
-    let mut pair = files(plan(), Unit::Small, SIZE)?;
-    pair.run(&[Share(BLOCK, BLOCK, BLOCK), Commit])?;
-    pair.fail_overwrite(0, BLOCK)?;
-    pair.corrupt(BLOCK)?;
-
-    pair.cannot_read(BLOCK)?;
-    pair.run(&[Checksums(ADD)])?;
-    pair.cannot_read(BLOCK)
-}
-
 /// An overwrite of a block fails that is newer than all for which its region was marked.
 pub const NEW_EXTENT: Script =
     Script { name: "a newer block is overwritten under a mark", run: new_extent };
@@ -576,25 +562,6 @@ fn list_unread() -> Result<(), Violation> {
     }
     pair.fail_overwrite(0, LARGE)?;
     pair.reads_elsewhere(0, 1)
-}
-
-/// A listed block in a doubt is cloned to another offset, where no entry would cover it.
-pub const LISTED_CLONED: Script =
-    Script { name: "a listed block in a doubt is cloned", run: listed_cloned };
-
-fn listed_cloned() -> Result<(), Violation> {
-    let mut pair = files(plan(), Unit::Small, SIZE)?;
-    pair.list_as_corrupt(&[0])?;
-    pair.fail_overwrite(BLOCK, BLOCK)?;
-
-    let [File { ino: source, .. }, File { ino, handle, .. }] = pair.files;
-    let clone =
-        CloneOp { source, from: 0, ino, handle, to: LARGE, len: BLOCK, mode: CloneMode::Step };
-    pair.stage.answers(WRITER, &Op::Clone(clone), Err(OpError::Io))?;
-
-    // Its sound neighbour can be cloned.
-    pair.run(&[Swap, Share(BLOCK, BLOCK, LARGE)])?;
-    pair.reads_elsewhere(LARGE / BLOCK, 1)
 }
 
 /// A listed block is healed and synced, and its writer dies.

@@ -148,7 +148,17 @@ impl OpAttempt<'_, '_, '_, '_> {
                 Place::Hole | Place::Unwritten(_) => 0,
             });
         }
-        units.for_each(|number| hasher.write_u64(loaded.get(number).map_or(u64::MAX, u64::from)));
+
+        // A unit in doubt can pass with a mismatch, so it vouches for no clone outside the doubt.
+        let has_doubts = self.doubts(op.ino)?.is_some();
+        mutant!(DoubtedPieceVouches => let has_doubts = false);
+        for number in units {
+            let bytes = piece.unit.span(number..number + 1);
+            let is_in_doubt = has_doubts && self.is_in_doubt(op.ino, &bytes)?;
+            hasher.write_u64(loaded.get(number).map_or(u64::MAX, u64::from));
+            hasher.write_u8(is_in_doubt.into());
+        }
+
         Ok(Some(PieceRecord {
             at: piece.bytes.start.into(),
             len: ((piece.bytes.end - piece.bytes.start) as u32).into(),

@@ -22,6 +22,36 @@ use crate::format::checksums::Unit;
 use crate::format::item::Inode;
 use crate::mutant;
 use core::ops::Range;
+use heapless::Vec;
+
+/// The ranges that one step verifies: a piece, its ends in two files, and the rest of two regions.
+const VERIFIED_RANGES_MAX: usize = 7;
+
+/// The ranges of units that have matched in a task, oldest first. Each transfer repeats the step
+/// from its start, so it ends only if all its ranges are remembered at once, however long they are.
+#[derive(Debug, Default)]
+pub(super) struct VerifiedUnits(Vec<(Ino, Range<u64>), VERIFIED_RANGES_MAX>);
+
+impl VerifiedUnits {
+    /// The first unit of a file, from this one on, that is not known to match.
+    fn end_from(&self, ino: Ino, first: u64) -> u64 {
+        let begun = self.0.iter().filter(|(file, units)| *file == ino && units.contains(&first));
+        begun.map(|(_, units)| units.end).max().unwrap_or(first)
+    }
+
+    /// Adds a range, in place of its own beginning or else of the oldest.
+    fn insert(&mut self, ino: Ino, units: Range<u64>) {
+        self.0.retain(|(file, known)| {
+            mutant!(LongRangeEvictsOthers => return true);
+            *file != ino || known.start != units.start
+        });
+
+        if self.0.is_full() {
+            self.0.remove(0);
+        }
+        self.0.push((ino, units)).expect("there is room");
+    }
+}
 
 /// The state of a piece's transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,9 +228,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let all = unit.touched(bytes);
         loop {
-            let verified = self.task.checksums.verified.iter();
-            let begun = verified.filter(|(file, units)| *file == ino && units.contains(&all.start));
-            let from = begun.map(|(_, units)| units.end).max().unwrap_or(all.start);
+            let from = self.task.checksums.verified.end_from(ino, all.start);
             let Some(piece) = self.next_piece((ino, inode), unit, &(from..all.end))? else {
                 return Ok(());
             };
@@ -208,7 +236,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if self.verify_piece((ino, inode), &piece)? != CorruptUnits::default() {
                 return Err(OpError::Io.into());
             }
-            self.task.checksums.verified.write((ino, all.start..unit.touched(&piece.bytes).end));
+            self.task.checksums.verified.insert(ino, all.start..unit.touched(&piece.bytes).end);
         }
     }
 

@@ -7,10 +7,8 @@
 //! * Only [settling](crate::client::fs::checksums) ends the doubt of a region.
 //! * A new block leaves it earlier, by its birth. So the change that maps one stores a checksum of
 //!   all that its unit then has, or follows the doubt's extension to that birth.
-//! * Blocks that go to another file take their doubts along, as they do their checksums.
-//!   Listed ones in a doubt must match first, because their entry stays behind.
+//! * Blocks that go to another file [take their doubts along](super::passing).
 
-use super::table::MarkedFile;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
@@ -126,52 +124,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.store_mark(ino, &new)?;
         if let Some(own) = self.fs.marks.get_mut(ino) {
             own.stored = new;
-        }
-        Ok(())
-    }
 
-    /// Prepares a target for the checksums of these bytes of a source, which it gets from offset
-    /// `to` on. The task has the target's write lock.
-    pub(in crate::client::fs) fn pass_on_doubts(
-        &mut self,
-        (source, bytes): (Ino, &Range<u64>),
-        (target, to): (Ino, u64),
-    ) -> Result<(), Stop> {
-        // The source's own mark does not cover the target.
-        if let Some(written_edits) = self.fs.marks.get(source).map(|own| own.written_edits) {
-            self.fs.marks.expose(written_edits);
+            // The horizon is also that of the written regions. A lower one is not durable yet.
+            mutant!(LowerHorizonTakenForDurable => return Ok(()));
+            own.on_stored(self.cx.items.edits(), self.cx.now);
         }
-
-        mutant!(CloneDropsDoubt => return Ok(()));
-        let Some(doubted) = self.doubts(source)? else { return Ok(()) };
-        let in_target = |doubt: Range<u64>| {
-            let start = doubt.start.max(bytes.start);
-            let end = doubt.end.min(bytes.end);
-            (start < end).then(|| start - bytes.start + to..end - bytes.start + to)
-        };
-
-        let old = self.mark_or_empty(target)?;
-        let own = self.fs.marks.get(target).copied();
-        let mut file = own.unwrap_or(MarkedFile::new(self.cx.locks.lock_of(target), old));
-        for doubt in doubted.doubts().filter_map(in_target) {
-            file.grow_to(doubt.end);
-            file.stored.has_clones = true;
-            file.stored.horizon = file.stored.horizon.min(doubted.horizon);
-
-            let regions = Regions::of(file.stored.touched(&doubt));
-            file.stored = file.stored.with_doubts(regions, doubted.doubted.newest());
-        }
-        if file.stored == old {
-            return Ok(());
-        }
-
-        self.add_to_index(target)?;
-        self.store_mark(target, &file.stored)?;
-        if own.is_some() {
-            file.on_stored(self.cx.items.edits(), self.cx.now);
-            self.fs.marks.insert(target, file);
-        }
-        self.fs.fill_in_soon(target);
         Ok(())
     }
 }
