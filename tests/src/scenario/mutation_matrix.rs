@@ -601,6 +601,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | RebaseDiscardsUnasked
         | VerifyFixesUnconfirmed
         | VerifyExcusesWorseCopy
+        | OutdatedCopyPasses
         | SuperBlockServed
         | PromotionErasesStateEarly
         | PromotionKeepsList

@@ -79,6 +79,8 @@ macro_rules! with_replica_mutants {
             VerifyFixesUnconfirmed,
             /// A comparison excuses the source's block in a doubt, although the replica's matches.
             VerifyExcusesWorseCopy,
+            /// A new start keeps the bytes from before an overwrite, which its doubt still passes.
+            OutdatedCopyPasses,
             /// The source of a replica sends a former spare super block, with the cluster key.
             SuperBlockServed,
             /// A promotion erases the replica's state before it writes the super block.

@@ -81,6 +81,12 @@ impl Batch {
         undoubted.map(|part| Extent::new(part.blkno, 1))
     }
 
+    /// The blocks of the units that lie in a doubt.
+    pub(super) fn doubted_blocks(&self) -> impl Iterator<Item = Extent> {
+        let doubted = self.parts.iter().filter(|part| self.units[part.unit as usize].is_in_doubt);
+        doubted.map(|part| Extent::new(part.blkno, 1))
+    }
+
     /// The file of each block.
     pub(super) fn inos(&self) -> impl Iterator<Item = Ino> {
         self.parts.iter().map(|part| self.units[part.unit as usize].ino)

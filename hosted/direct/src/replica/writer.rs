@@ -15,6 +15,10 @@
 //! bad before that, its checksum confirms the bad bytes. So a checksum is *late* for a block that
 //! the replica doubts already, or has had without it. The table counts it as none.
 //!
+//! A checksum in a [doubt](outrider_core::format::marks) may describe the bytes from before an
+//! overwrite, and after a new start the replica may still have those. So its copy passes such a
+//! checksum only if a listed snapshot reaches it, or if the source's copy fails another.
+//!
 //! The first row that fits applies:
 //!
 //! | the source's copy | the replica's copy | result |
@@ -155,7 +159,7 @@ impl<'d> Writer<'d> {
         if self.verdicts.is_none() {
             self.verdicts = Some(verify_own(replica, &self.old)?);
         }
-        let mine = self.verdicts.as_ref().map_or(Verdict::Unknown, |all| all.of(blkno));
+        let mine = self.verdicts.as_ref().map_or(Verdict::Unknown, |all| all.of_own(blkno));
         self.keep_or_write(replica, blkno, theirs, (mine, Verdict::Unknown))
     }
 
@@ -199,7 +203,7 @@ impl<'d> Writer<'d> {
                 Verdict::Passes if is_late => Verdict::PassesLate,
                 verdict => verdict,
             };
-            if self.keep_or_write(replica, blkno, theirs.as_ref(), (here.of(blkno), there))? {
+            if self.keep_or_write(replica, blkno, theirs.as_ref(), (here.of_own(blkno), there))? {
                 copied.insert(range(one(blkno)));
             }
         }
@@ -215,8 +219,12 @@ impl<'d> Writer<'d> {
         (here, there): (Verdict, Verdict),
     ) -> Result<bool, Error> {
         mutant!(ReplicaOverwritesRemains => let here = Verdict::Unknown);
-        let is_mine_sound = here == Verdict::Passes;
         let is_reached = self.guard.reaches(blkno)?;
+        let may_be_outdated = !is_reached && there != Verdict::Fails;
+        mutant!(OutdatedCopyPasses => let may_be_outdated = false);
+        let is_mine_sound =
+            here == Verdict::Passes || here == Verdict::PassesInDoubt && !may_be_outdated;
+
         let is_theirs_suspect = (here, there) == (Verdict::Fails, Verdict::Fails)
             || there == Verdict::PassesLate
             || self.listed_bad.contains(&blkno);
@@ -265,6 +273,8 @@ enum Verdict {
     Passes,
     /// It passes, but the checksum may be younger than the difference.
     PassesLate,
+    /// It passes, but the checksum may be older than the difference.
+    PassesInDoubt,
     Fails,
     /// It has none, or that has not been tried.
     Unknown,
@@ -273,6 +283,8 @@ enum Verdict {
 struct Verdicts {
     passed: BlockMap,
     failed: BlockMap,
+    /// The blocks that lie in a doubt of some file.
+    doubted: BlockMap,
 }
 
 impl Verdicts {
@@ -282,6 +294,14 @@ impl Verdicts {
             (true, _) => Verdict::Passes,
             (false, true) => Verdict::Fails,
             (false, false) => Verdict::Unknown,
+        }
+    }
+
+    /// The same for a copy of the replica, which may be older than the source's.
+    fn of_own(&self, blkno: u64) -> Verdict {
+        match self.of(blkno) {
+            Verdict::Passes if self.doubted.overlaps(one(blkno)) => Verdict::PassesInDoubt,
+            verdict => verdict,
         }
     }
 }
@@ -302,7 +322,11 @@ fn verify(
     let items = replica.items();
     let mut passed = BlockMap::new(replica.volume.blocks());
     let mut failed = BlockMap::new(replica.volume.blocks());
+    let mut doubted = BlockMap::new(replica.volume.blocks());
     let mut verify = |mut batch: Batch| {
+        for block in batch.doubted_blocks() {
+            doubted.insert(block);
+        }
         for blkno in batch.verify(read) {
             passed.insert(one(blkno.0));
         }
@@ -338,5 +362,5 @@ fn verify(
     }
 
     verify(batch);
-    Ok(Verdicts { passed, failed })
+    Ok(Verdicts { passed, failed, doubted })
 }

@@ -73,6 +73,25 @@ pub(super) fn new_start_spares_the_good_copy() -> Outcome {
     Ok(())
 }
 
+/// The base is lost, and a block is overwritten in place without its checksum. That still describes
+/// the replica's copy.
+pub(super) fn new_start_takes_an_overwrite_in_doubt() -> Outcome {
+    let (mut history, mut site) = Site::start(0);
+    let ino = history.put("table", 4, 1).unwrap();
+    site.update(&mut history)?;
+    let blocks = data(&site.source.image, site.source.shown.last().unwrap(), Some(ino));
+
+    site.source.shown.clear();
+    site.retire(&mut history);
+    history.fail_overwrite(ino).unwrap();
+    site.publish(&mut history);
+    assert_eq!(data(&site.source.image, &site.source.spare[0], Some(ino)), blocks, "in place");
+
+    let synced = site.sync_with(AGAIN).map_err(|error| error.to_string())?;
+    site.is_current()?;
+    require(inos(&synced.kept).is_empty(), format!("it reports {synced:?}"))
+}
+
 const FORCED: VerifyOptions = VerifyOptions { fix: Fix::Forced, time_s: None };
 const AGAIN_ACCEPTING: SyncOptions = SyncOptions { accepts_bad_data: true, ..AGAIN };
 
@@ -390,6 +409,7 @@ fn brief_comparisons_add_up_to_a_pass() {
 fn rules_of_bad_data_hold() {
     clone_of_a_corrupt_file_spares_the_good_copy().unwrap();
     new_start_spares_the_good_copy().unwrap();
+    new_start_takes_an_overwrite_in_doubt().unwrap();
     new_bad_data_fails_until_it_is_gone().unwrap();
     lost_write_is_noticed().unwrap();
     comparison_never_replaces_a_good_block().unwrap();

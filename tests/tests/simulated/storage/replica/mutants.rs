@@ -8,7 +8,7 @@ type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 41] = [
+    let detectors: [(Mutant, Detector); 42] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -34,6 +34,7 @@ fn replica_mutants_are_caught() {
         (Mutant::RebaseDiscardsUnasked, updates::rebase_needs_consent_to_go_back),
         (Mutant::VerifyFixesUnconfirmed, bad_data::comparison_never_replaces_a_good_block),
         (Mutant::VerifyExcusesWorseCopy, bad_data::comparison_in_a_doubt_keeps_the_matching_copy),
+        (Mutant::OutdatedCopyPasses, bad_data::new_start_takes_an_overwrite_in_doubt),
         (Mutant::SuperBlockServed, streams::cluster_key_is_not_sent),
         (Mutant::PromotionErasesStateEarly, power_cuts::promotion_survives_power_cuts),
         (Mutant::PromotionKeepsList, power_cuts::promotion_survives_power_cuts),
