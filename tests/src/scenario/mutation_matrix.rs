@@ -130,7 +130,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         WriteListedNarrow | VerifiedBesideWrite => Script(marks::GUEST),
         MarkOutlivesLock | MarkOutlivesFreeze => Script(marks::CLEARED),
         OwnMarkExcuses | RestUnverified | ListedUnitExcused => Script(marks::ROT),
-        RefusedMergeDoubts => Script(marks::REFUSED),
+        RefusedMergeDoubts | RefusedBlockUnreported => Script(marks::REFUSED),
         ClonedExtentExcused => Script(marks::clones::CLONED_EXTENT),
         CloneEndsSourceDoubt => Script(marks::FAILED_WRITE),
         ListedUnitKeepsChecksum => Script(marks::HEALED),

@@ -74,7 +74,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn note_failed_write(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
         self.fs.abandon_overwrite(self.task);
         let inode = self.file(ino)?;
-        match self.verify_refused_block((ino, &inode), bytes.start) {
+        match self.verify_merged_blocks((ino, &inode), &bytes) {
             // The verification has reported it.
             Err(Stop::Fail(OpError::Io)) => return Ok(()),
             verified => verified?,

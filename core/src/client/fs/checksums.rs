@@ -134,6 +134,8 @@ pub(super) struct ChecksumTask {
     bad_edges: [bool; 2],
     /// The sums of the blocks that it changes in part.
     known: KnownBlocks,
+    /// One of those has had another sum, so its write has failed before it changed anything.
+    pub(super) is_refused: bool,
     /// The last reading of the piece that is getting checksums.
     reading: Option<commands::Reading>,
     /// The last two units that it has read in order to change them in part.

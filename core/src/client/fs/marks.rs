@@ -64,6 +64,7 @@ impl Fs<'_> {
     /// Ends the task's overwrite without a doubt, because it has changed nothing. A doubt would
     /// excuse the mismatch for which it was refused.
     pub(in crate::client) fn on_write_refused(&mut self, task: &mut Task) {
+        task.checksums.is_refused = true;
         mutant!(RefusedMergeDoubts => return);
         if let Some(Overwrite { period, .. }) = task.overwrite.take() {
             self.marks.end_writer(period);

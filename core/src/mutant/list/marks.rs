@@ -72,6 +72,8 @@ macro_rules! with_mark_mutants {
             UnfinishedWriteTrusted,
             /// A write that has refused a corrupt block leaves a doubt, which excuses that block.
             RefusedMergeDoubts,
+            /// Or it does not report that block as corrupt.
+            RefusedBlockUnreported,
             /// An append compares the block that it continues with a checksum in doubt.
             MergeIgnoresDoubt,
             /// A clone gets checksums without their doubt.

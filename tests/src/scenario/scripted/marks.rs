@@ -26,7 +26,7 @@ use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::checksums::ChecksumAction::{Show, Verify};
 use outrider_core::client::op::checksums::{CHECKSUMS_DOUBTED, CHECKSUMS_UNFOLDED, ChecksumRecord};
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
-use outrider_core::format::bad_data::BadRanges;
+use outrider_core::format::bad_data::{BadRanges, Fault};
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::Key;
 use outrider_core::format::marks::{REGIONS, SHIFT_DEFAULT};
@@ -416,19 +416,34 @@ fn rot() -> Result<(), Violation> {
 pub const REFUSED: Script = Script { name: "an overwrite refuses its old block", run: refused };
 
 fn refused() -> Result<(), Violation> {
-    let mut pair = files(plan(), Unit::Small, SIZE)?;
+    for unit in UNITS {
+        // The write covers only the end of that block, or only its start.
+        for at in [100, 0] {
+            refuse_old_block(unit, at)?;
+        }
+    }
+    Ok(())
+}
+
+fn refuse_old_block(unit: Unit, at: u64) -> Result<(), Violation> {
+    let mut pair = files(plan(), unit, SIZE)?;
     pair.run(&[Write(0, LARGE), Commit])?;
     let blkno = pair.blkno(0)?;
 
     pair.set_write_fault(Some(WriteFault::Unanswered));
-    let op = write_op(pair.files[0], WriteAt::Disk(100), b"x");
-    let write = begin_with(&mut pair.stage.world, WRITER, op, b"x");
+    let data = [1; BLOCK as usize - 100];
+    let op = write_op(pair.files[0], WriteAt::Disk(at), &data);
+    let write = begin_with(&mut pair.stage.world, WRITER, op, &data);
     pair.stage.wait(MILLI * 200)?;
     pair.flip(blkno);
     pair.drop_copy(blkno);
     pair.set_write_fault(None);
-
     pair.require_failure(write)?;
+
+    pair.run(&[Commit])?;
+    let list = admin_state(&pair.stage).ranges;
+    let is_listed = list.all().iter().any(|it| it.fault == Fault::Corrupt && it.blkno == blkno);
+    pair.stage.require(&format!("the block is listed: {list:?}"), is_listed)?;
     pair.cannot_read(0)
 }
 

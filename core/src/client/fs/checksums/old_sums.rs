@@ -189,16 +189,25 @@ impl OpAttempt<'_, '_, '_, '_> {
         });
     }
 
-    /// Called when a write that begins at this offset has failed. If it has kept the checksum of a
-    /// block that it had to merge, the block may be corrupt. That is found and reported here.
-    pub(in crate::client::fs) fn verify_refused_block(
+    /// Called when a write of these bytes has failed. If it has kept the checksum of a block that
+    /// it had to merge, the block may be corrupt. That is found and reported here.
+    pub(in crate::client::fs) fn verify_merged_blocks(
         &mut self,
         (ino, inode): (Ino, &Inode),
-        at: u64,
+        bytes: &Range<u64>,
     ) -> Result<(), Stop> {
-        if self.task.checksums.known.find(ino, at / BLOCK).is_none() {
-            return Ok(());
+        // An append leaves the bytes that count as they are. So does any write that was refused.
+        let state = &self.task.checksums;
+        let is_append = state.known.find(ino, bytes.start / BLOCK).is_some();
+        let is_refused = state.is_refused;
+        mutant!(RefusedBlockUnreported => let is_refused = false);
+
+        if is_append || is_refused && !bytes.start.is_multiple_of(BLOCK) {
+            self.require_sound((ino, inode), &(bytes.start..bytes.start + 1))?;
         }
-        self.require_sound((ino, inode), &(at..at + 1))
+        if is_refused && !bytes.end.is_multiple_of(BLOCK) {
+            self.require_sound((ino, inode), &(bytes.end - 1..bytes.end))?;
+        }
+        Ok(())
     }
 }
